@@ -12,7 +12,7 @@ from hashlib import sha256
 
 from dataplane.errors import KernelRefused
 from dataplane.host.readable import Readable
-from fsm.records.port_notices import IP_PROTOCOL, PortNotice
+from fsm.records.return_routes import IP_PROTOCOL, PortNotice
 
 ETHERTYPE = 0x88B5
 """For local experiments (IEEE 802)."""

@@ -11,6 +11,11 @@ from typing import NamedTuple
 
 from fsm.shards import MAX_SPREAD
 
+TUNNEL_RANGES = {"ipv4": "10.77.0.0/16", "ipv6": "fd77::/48"}
+"""The default private ranges of a site's tunnels, by IP version."""
+POOL_RANGES = {4: "10.79.0.0/16", 6: "fd79::/112"}
+"""Where exposures get their pool addresses."""
+
 
 class Mark:
     """Bits of the packet mark and the connection mark. Agents preserve all other bits."""

@@ -7,8 +7,7 @@ from typing import NamedTuple
 
 from fsm.access import has_allow_list, ranges_of, without
 from fsm.records import EdgeGatewaySpec, PoolSpec
-from fsm.records.forwarding import PortMapping
-from fsm.records.forwards import to_each_target
+from fsm.records.forwarding import PortMapping, to_each_target
 lazy from fsm.pool.homes import find_lan
 
 NOBODY = {4: "0.0.0.0/32", 6: "::/128"}

@@ -16,6 +16,11 @@ MAX_EDGES = 64
 MAX_CHECK_INTERVAL_S = 60
 """The longest time between two attempts of a health check."""
 
+NAME_UNRESOLVED, NAME_OUTDATED, NAME_DISPUTED = "NameUnresolved", "NameOutdated", "NameDisputed"
+"""Reasons of a pool's conditions that concern its backends' names."""
+FILTERS_PENDING = "FiltersPending"
+"""The condition that an edge forwards the pool's ports, but without their new lists and limits."""
+
 
 class PoolState(StrEnum):
     """The states of a pool. `fsm.pool.states` gives each one's meaning, deadline, route and announcers."""

@@ -11,7 +11,7 @@ from dataplane.firewall import zones
 from dataplane.firewall.evaluation import Drop, Firewall
 from dataplane.firewall.openings import TUNNEL_PREFIX, Flow, Opening, Transit, blocking_rules, last_deny_rule, versions
 from dataplane.nft.listing import Chain
-from fsm.ranges import TUNNEL_RANGES
+from fsm.numbers import TUNNEL_RANGES
 
 DOCKER_USER = "DOCKER-USER"
 UFW_FOLDER = Path("/etc/ufw")

@@ -5,8 +5,8 @@ from typing import Literal
 
 from dataplane.firewall.evaluation import Drop, Packets, obstacles
 from dataplane.nft.listing import Chain, FilterRule
+from fsm.numbers import POOL_RANGES, TUNNEL_RANGES
 from fsm.overlap import span
-from fsm.ranges import POOL_RANGES, TUNNEL_RANGES
 
 TUNNEL_PREFIX = "bgplb-"
 _LANS = {4: ("10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"), 6: ("fd00::/8",)}

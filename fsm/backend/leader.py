@@ -2,10 +2,10 @@
 
 from fsm.backend.comparison import backend_reports, reaching_primary
 from fsm.backend.conditions import backup_name, backup_result, current_reports, primary_name, primary_result
+from fsm.pool.backend_history import MAX_CAUSE_LENGTH, MAX_SERVICE_CHANGES
 from fsm.pool.evaluate import hold_requested
 from fsm.pool.move_causes import is_damped
 from fsm.pool.selection import is_automatic
-from fsm.pool.service_history import MAX_CAUSE_LENGTH, MAX_SERVICE_CHANGES
 from fsm.pool.view import PoolView
 from fsm.records import PoolRecord, PoolSpec
 from fsm.records.backends import ON_BACKUP, Advice, BackendChange, BackendReport, BackendStatus

@@ -13,12 +13,10 @@ from fsm.health.service import with_service
 from fsm.health.shared_ports import claim_faults, refusal_conditions
 from fsm.pool.split import with_partial_paths
 from fsm.problems import FaultKind
-from fsm.reasons import FILTERS_PENDING
 from fsm.records import Condition, EdgeGatewaySpec, EdgePoolReport, NodePoolReport, PathFault, PoolSpec
-from fsm.records.forwarding import digest
-from fsm.records.forwards import unfiltered_digest
+from fsm.records.forwarding import digest, unfiltered_digest
 from fsm.records.service_probes import ServiceProbeResult
-from fsm.types import EDGE_DOWN, FAMILY_DOWN, NOT_MAPPED, PATH_BLOCKED, Health, NotReady
+from fsm.types import EDGE_DOWN, FAMILY_DOWN, FILTERS_PENDING, NOT_MAPPED, PATH_BLOCKED, Health, NotReady
 
 
 def health_for_pool(

@@ -4,7 +4,7 @@ A gateway is impaired only if another one does better. Dead pods, an outdated li
 kube-proxy affect all gateways alike, so they move nothing.
 """
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from fsm.records.cluster import ClusterReport, PodTarget
@@ -95,3 +95,27 @@ def _should_answer(pod: PodTarget, own: ClusterReport, observer: str) -> bool:
         return pod.address in own.expected and not pod.excused
     # With kube-proxy, a policy that singles out a gateway also blocks that gateway's clients.
     return bool(own.kube_proxy) or not pod.excused
+
+
+UNEVEN_AFTER_S = 30.0
+"""Nodes apply a new policy at different moments. This outlasts the difference."""
+
+
+def uneven_pods(services: Iterable[Collection[PodTarget]], reports: Mapping[str, ClusterReport]) -> set[str]:
+    """Return the pods that a gateway misses although it reaches the same Service on another node.
+
+    A policy treats a Service's pods alike, except on the gateway's own node. The edges' probe would not notice these
+    pods, because the others answer it.
+
+    Pods that are silent although their node answers impair no gateway, because a network policy may admit clients and
+    not the probe. Edges try the Service instead.
+    """
+    found = set[str]()
+    for pods in services:
+        for gateway, report in reports.items():
+            remote = [pod for pod in pods if pod.port and pod.node != gateway]
+            working = {path_of(pod) for pod in remote if pod.address in report.reached}
+            families = {family for _, family in working}
+            missed = (pod for pod in remote if pod.address in report.missed and path_of(pod) not in working)
+            found.update(pod.address for pod in missed if path_of(pod)[1] in families)
+    return found

@@ -12,7 +12,7 @@ from ipaddress import ip_address, ip_network
 from math import inf
 
 from fsm.backoff import Backoff
-from fsm.records.sources import MAX_CHANGES, SourceChange, SourceHistory
+from fsm.records.telemetry import MAX_CHANGES, SourceChange, SourceHistory
 
 INTERVAL_S, UNCHANGED_INTERVAL_S = 30.0, 600.0
 """Between two probes of a tunnel that `may_be_stuck`, and of any other."""

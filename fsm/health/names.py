@@ -6,10 +6,10 @@ No condition moves a pool. A gateway without an address fails the pool's health 
 from collections.abc import Iterable, Iterator, Mapping
 
 from fsm.health.gateway import GatewayView
-from fsm.reasons import NAME_DISPUTED, NAME_OUTDATED, NAME_UNRESOLVED
 from fsm.records import Condition, EdgeGatewaySpec, NodePoolReport, PoolSpec
-from fsm.records.host_names import NameAnswer, NameKey, NameProblem, named_targets
+from fsm.records.backends import NameAnswer, NameKey, NameProblem, named_targets
 from fsm.text import name_list
+from fsm.types import NAME_DISPUTED, NAME_OUTDATED, NAME_UNRESOLVED
 
 NAME_CONDITIONS = (NAME_UNRESOLVED, NAME_OUTDATED, NAME_DISPUTED)
 Answers = Mapping[NameKey, Mapping[str, NameAnswer]]

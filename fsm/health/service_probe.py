@@ -12,6 +12,12 @@ from fsm.records.service_probes import Outcome, ServiceProbeResult
 from fsm.text import name_list
 from fsm.types import NO_ANSWER, SERVICE_UNPROVEN, SERVICE_UNREACHABLE
 
+
+def latest_results(live_edges: Collection[str], reports: Mapping[str, EdgePoolReport]) -> list[ServiceProbeResult]:
+    """Return the results through any owner, so that a Service without endpoints does not count as down in a move."""
+    return [report.service_probe for edge, report in reports.items() if report.service_probe and edge in live_edges]
+
+
 Results = Mapping[str, ServiceProbeResult]
 
 

@@ -1,18 +1,22 @@
-"""Updates an EdgeGateway's LANs from its gateways' evidence.
+"""Learns an EdgeGateway's LANs from its gateways' evidence and surveys, and says where each gateway is.
 
 Proof that gateways are together counts at once. Silence counts only after a complete survey, and only against a
 gateway that is new or has another router than before. So no failure splits a LAN.
+
+In a survey, the running gateways send beacons to each other. It keeps no state, so a new leader continues it. Its ID is
+derived from all that could change the result: a gateway that restarts, or finds itself elsewhere, invalidates it.
 """
 
 import re
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
+from hashlib import sha256
 from itertools import count
 
-from fsm.lans import survey
 from fsm.lans.links import Witness, components, distinctive, overlap
 from fsm.records import EdgeGatewaySpec
-from fsm.records.lans import Lan, LanSurvey, Sighting
+from fsm.records.lans import Lan, LanEvidence, LanSurvey, Sighting
+from fsm.text import name_list
 
 MAX_ABANDONED = 8
 """How many LANs without a gateway are remembered."""
@@ -40,7 +44,7 @@ def learn(
     `witnesses` are its running gateways, and `untold` those last seen without evidence. Such a gateway stays in
     `lan_unknown` until it is decided, so that its upgrade takes no pool from it.
     """
-    progress = survey.progress(witnesses, now_ms)
+    progress = survey_progress(witnesses, now_ms)
     revision = _Revision(group, witnesses, is_surveyed=not progress.waiting_for)
     for linked in components(witnesses, progress.id, revision.may_route, revision.trusts_router):
         revision.place(linked)
@@ -276,3 +280,64 @@ class _Revision:
         sightings = tuple(Sighting(name, mac) for name in sorted(routers) for mac in sorted(routers[name]))
         awaited = tuple(name for name in self._group.gateways if name in lan.awaited and name not in self._lan_of)
         return Lan(lan.name, tuple(lan.gateways), tuple(sorted(set(networks))[:MAX_NETWORKS]), sightings, awaited)
+
+
+REPEAT_MS = 3_600_000
+"""How often gateways that are apart or undecided try again, because a route or a firewall may have changed.
+
+Each time wakes an idle site.
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class SurveyProgress:
+    id: str
+    waiting_for: tuple[str, ...]
+    """The gateways that have not finished."""
+    all_listen: bool
+
+    def requests(self, witnesses: Mapping[str, Witness]) -> dict[str, LanSurvey]:
+        """Return what to ask of each gateway. All of them go on until the last one has finished."""
+        if not self.waiting_for:
+            return {}
+        addresses = tuple(sorted({each.address for each in witnesses.values()} - {""}))
+        return dict.fromkeys(witnesses, LanSurvey(self.id, addresses, self.all_listen))
+
+
+def survey_progress(witnesses: Mapping[str, Witness], now_ms: int) -> SurveyProgress:
+    """Return the state of the current survey. A lone gateway has nobody to hear, and needs none."""
+    inputs = [
+        (name, each.address, each.evidence.session, each.evidence.routers, each.evidence.cut_off)
+        for name, each in sorted(witnesses.items())
+    ]
+    id_ = sha256(repr((inputs, now_ms // REPEAT_MS)).encode()).hexdigest()[:16]
+    reported = ((name, each.evidence.survey) for name, each in witnesses.items())
+    done = {name: result.done for name, result in reported if result is not None and result.id == id_}
+    waiting = tuple(name for name in witnesses if not done.get(name)) if len(witnesses) > 1 else ()
+    return SurveyProgress(id_, waiting, len(done) == len(witnesses))
+
+
+def is_undecided(group: EdgeGatewaySpec, gateway: str) -> bool:
+    return bool(group.lans) and gateway not in group.lan_unknown and group.lan_of(gateway) is None
+
+
+def undecided_reason(
+    group: EdgeGatewaySpec, gateway: str, evidence: LanEvidence | None, survey: LanSurvey | None
+) -> str:
+    """Return why a gateway's LAN is not known; "" if it is, or while the gateway is still busy with a `survey`."""
+    if evidence is None or not is_undecided(group, gateway):
+        return ""
+    if survey is not None:
+        is_done = evidence.survey is not None and evidence.survey.id == survey.id and evidence.survey.done
+        return "another gateway has not finished looking for it" if is_done else ""
+    if evidence.cut_off:
+        return "its LAN interface is down, or its router does not answer"
+    return "no gateway with the same address range is running, and their router does not identify the LAN"
+
+
+def whereabouts(group: EdgeGatewaySpec, gateway: str) -> str:
+    """Return a note on a gateway's LAN if other gateways are, or were, on another one; otherwise ""."""
+    if (own := group.lan_of(gateway)) is None or len(group.lans) < 2:
+        return ""
+    others = name_list(sorted(group.apart_from(gateway))) or "the gateways that were removed"
+    return f"this gateway is on the LAN {own.name}, apart from {others}, and is no standby for hosts elsewhere"

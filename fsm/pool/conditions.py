@@ -1,6 +1,6 @@
 """Derives a pool's conditions, standby and per-edge status from observations."""
 
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import replace
 
 from fsm.backend.conditions import backend_conditions
@@ -8,30 +8,39 @@ from fsm.health.availability import kubernetes_conditions, path_conditions
 from fsm.health.conntrack_sync import sync_conditions
 from fsm.health.gateway import GatewayView, Liveness
 from fsm.health.local_traffic import drain_conditions, loses_endpoints
-from fsm.health.names import current_answers, name_conditions
-from fsm.health.probe_results import latest_results
+from fsm.health.names import current_answers, disputing_gateways, name_conditions
 from fsm.health.redundancy import absent_on, lost_node, record_redundancy
 from fsm.health.replacement import limit_conditions
 from fsm.health.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, owner_is_down
 from fsm.health.service import service_conditions
-from fsm.health.service_probe import probe_results, unreachable_conditions
+from fsm.health.service_probe import latest_results, probe_results, unreachable_conditions
 from fsm.pool.affinity import with_placement
 from fsm.pool.edge_epochs import incarnation_of, kept_state
 from fsm.pool.evaluate import hold_requested
 from fsm.pool.finishing import finishing_conditions, with_progress
 from fsm.pool.handover import DRAIN_PENDING, NO_HANDOVER, handover_obstacle
+from fsm.pool.homes import is_misplaced, lan_hosts, possible_lans
 from fsm.pool.move_causes import is_damped
 from fsm.pool.placement import ANYWHERE
-from fsm.pool.placement_conditions import placement_conditions
 from fsm.pool.portable import is_unreplicated
 from fsm.pool.prefixes import routed_prefixes
 from fsm.pool.selection import best_reachable, candidates, is_automatic, unfit_standbys
 from fsm.pool.split import edge_choices, split_conditions
 from fsm.pool.view import PoolView, all_edges_fresh, fresh_edges, may_split, still_announcing
-from fsm.records import Condition, EdgePoolReport, EdgeView, PoolRecord, PoolSpec
+from fsm.records import Condition, EdgeGatewaySpec, EdgePoolReport, EdgeView, PoolRecord, PoolSpec
 from fsm.shards import pool_name
-from fsm.text import printable
-from fsm.types import FLOWS_UNPROTECTED, MANUAL, SINGLE_GATEWAY, STABLE, Health, Heartbeat, PoolState
+from fsm.text import name_list, printable
+from fsm.types import (
+    FLOWS_UNPROTECTED,
+    MANUAL,
+    ON_BACKUP,
+    SINGLE_GATEWAY,
+    STABLE,
+    WRONG_LAN,
+    Health,
+    Heartbeat,
+    PoolState,
+)
 
 STEADY_STATES = (*STABLE, PoolState.STRANDED)
 """The states in which only `failover: Manual` keeps a pool from failing over. A held pool has its own reason."""
@@ -279,3 +288,79 @@ def _incarnation(stored: EdgeView, liveness: Liveness, epoch: int) -> str:
     """
     valid = stored.any_incarnation or (not stored.incarnation and (epoch == 0 or kept_state(liveness)))
     return (incarnation_of(liveness) or stored.incarnation) if valid else stored.incarnation
+
+
+def placement_conditions(record: PoolRecord, view: PoolView, absent: Collection[str]) -> Iterator[Condition]:
+    """Yield the conditions of a pool that is not, or may not stay, where the user wants it.
+
+    `absent` are the gateways on which the pool's service was never set up.
+    """
+    spec, group, placement = view.spec, view.group, view.placement
+    if spec is None or group is None or record.state == PoolState.TERMINATING:
+        return
+    allowed = [name for name in view.gateways if name not in placement.excluded]
+    if placement.excluded and not allowed:
+        yield from _no_gateway(spec, group, view)
+    elif unknown := [name for name in spec.gateways if name not in group.gateways]:
+        text = f"its gateways include {name_list(unknown)}, which {group.name} does not have"
+        yield Condition("UnknownGateway", "NotInGroup", text)
+    if (owner := record.owner) in placement.misplaced:
+        yield Condition(
+            WRONG_LAN, "NotForwarded", f"{owner} is not known to be on the service's LAN, and forwards nothing"
+        )
+    elif owner in placement.excluded and allowed and not record.target:
+        text = f"{owner} keeps the pool until it can move to {name_list(allowed)}"
+        yield Condition("GatewayNotAllowed", "NoHandover", text)
+    kept = placement.home.kept if placement.home else ()
+    elsewhere = [name for name in kept if name not in absent and is_misplaced(spec, group, placement.home, name)]
+    if owner is not None and placement.tiers and owner not in (*placement.excluded, *elsewhere):
+        yield from _on_backup(record, spec, view, [name for name in allowed if name not in absent])
+    yield from _other_lans(record, spec, elsewhere, view)
+
+
+def _no_gateway(spec: PoolSpec, group: EdgeGatewaySpec, view: PoolView) -> Iterator[Condition]:
+    home = view.placement.home
+    if spec.gateways:
+        reason, text = "NotInGroup", f"{group.name} has none of its gateways, {name_list(spec.gateways)}"
+    elif lan := spec.lan or (home.lan if home else ""):
+        reason, text = "EmptyLan", f"no gateway is known to be on its LAN, that of {lan}"
+    elif len(possible := possible_lans(group, lan_hosts(spec))) > 1:
+        lans = name_list(each.name for each in possible)
+        reason, text = "LanUnclear", f"{name_list(lan_hosts(spec))} could be on any of these LANs: {lans}"
+    elif awaited := sorted({name for each in group.lans for name in each.awaited}):
+        reason, text = "LanUnclear", f"it may belong to the LAN of {name_list(awaited)}, which has not been heard yet"
+    else:
+        return  # no gateway has reported yet
+    yield Condition("NoGatewayAllowed", reason, text)
+
+
+def _on_backup(record: PoolRecord, spec: PoolSpec, view: PoolView, gateways: list[str]) -> Iterator[Condition]:
+    tier = view.placement.tier
+    better = [name for name in gateways if tier(name) < tier(record.owner)]
+    if not better:
+        return
+    delays = {name: each.delay_s for name, each in view.failback.items()}
+    answers = current_answers(spec, view.gateways, view.node_reports)
+    disputing = disputing_gateways(record.owner or "", answers, view.group)
+    preferred = min(better, key=lambda x: (not view.gateways[x].usable, x in disputing, tier(x), delays.get(x, 0), x))
+    if record.state == PoolState.HELD or not is_automatic(record, view):
+        outlook = f"it does not return to {preferred} by itself"
+    elif preferred in disputing:
+        outlook = f"it does not return to {preferred} while that has another address for the backend's name"
+    else:
+        outlook = f"it returns to {preferred} once that has worked for {delays.get(preferred, 0)} s"
+    yield Condition(ON_BACKUP, "PreferredGatewayUnused", f"traffic uses the backup gateway {record.owner}; {outlook}")
+
+
+def _other_lans(record: PoolRecord, spec: PoolSpec, elsewhere: list[str], view: PoolView) -> Iterator[Condition]:
+    """Warn of the standbys on another LAN that the pool keeps from before the LANs were known."""
+    if not elsewhere or view.placement.home is None:
+        return
+    hosts, lan = name_list(lan_hosts(spec)), view.placement.home.lan
+    if record.owner in elsewhere:
+        text = f"{record.owner} is not on the LAN of {lan}, so its {hosts} may be another device"
+        yield Condition("OnOtherLan", "KeptStandby", text)
+    else:
+        risk = f"standby {name_list(elsewhere)} is not on the LAN of {lan}, so its {hosts} may be another device"
+        fix = f"bgplb expose PORTS --lan {lan} drops that standby, and --via keeps it (docs/guides/homes.md)"
+        yield Condition("StandbyOnOtherLan", "KeptStandby", f"warning: {risk}; {fix}")

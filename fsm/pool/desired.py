@@ -27,8 +27,8 @@ from fsm.records import (
     Tunnel,
     TunnelConfig,
 )
+from fsm.records.backends import named_targets
 from fsm.records.finishing import DetourTerms
-from fsm.records.host_names import named_targets
 from fsm.records.return_routes import nat_addresses
 from fsm.shards import shard_index
 from fsm.types import PROFILES, PoolState

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
-from fsm.records.host_names import is_name
+from fsm.records.backends import is_name
 from fsm.records.lans import Home, Lan
 
 NO_HOME = Home()

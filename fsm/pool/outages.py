@@ -13,8 +13,8 @@ from fsm.health.causes import SHARED_FAULT, owner_failure
 from fsm.health.served import availability_of, doubt_about
 from fsm.health.uptime import DRIFT_MS, add_period, overlap_ms
 from fsm.keys import HistoryKey
+from fsm.pool.backend_history import is_down
 from fsm.pool.effects import Write
-from fsm.pool.service_history import is_down
 from fsm.pool.table import MOVING
 from fsm.pool.view import PoolView
 from fsm.records import PoolRecord

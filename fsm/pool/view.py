@@ -8,8 +8,7 @@ from fsm.health.edges import dead_edges
 from fsm.health.gateway import GatewayView, Liveness
 from fsm.pool.affinity import Affinity
 from fsm.pool.desired import egress_epoch
-from fsm.pool.failback import Failback
-from fsm.pool.placement import UNTRACKED, Placement
+from fsm.pool.placement import UNTRACKED, Failback, Placement
 from fsm.records import EdgeGatewaySpec, EdgePool, EdgePoolReport, NodePoolReport, PoolRecord, PoolSpec
 from fsm.shards import shard_index
 from fsm.types import Heartbeat

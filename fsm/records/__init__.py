@@ -5,7 +5,6 @@ Field names are the wire format. A field may be added with a default; a changed 
 state, and `machine` the leader's own state.
 """
 
-lazy from fsm.records.deleted import DeletedPool
 lazy from fsm.records.desired import (
     EdgePool,
     EgressRoute,
@@ -17,8 +16,10 @@ lazy from fsm.records.desired import (
     Tunnel,
     TunnelConfig,
 )
+lazy from fsm.records.egress import PolicyTransition, RetiredRoute
 lazy from fsm.records.machine import (
     Condition,
+    DeletedPool,
     EdgeView,
     HistoryEntry,
     Identity,
@@ -26,7 +27,6 @@ lazy from fsm.records.machine import (
     PoolRecord,
     ServiceChange,
 )
-lazy from fsm.records.policy import PolicyTransition, RetiredRoute
 lazy from fsm.records.reports import (
     TUNNEL_KNOWN,
     AgentRecord,

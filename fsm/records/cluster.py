@@ -32,7 +32,7 @@ class PodTarget:
     is_node: bool = False
     """It is the node's own address in the pod network, which proves the path whatever the pods' policies say."""
     uneven: bool = False
-    """No policy explains its silence; see `fsm.health.silent_pods`."""
+    """No policy explains its silence; see `fsm.health.cluster`."""
     excused: bool = False
     """A policy may drop the probe and still admit clients, and no edge has found the pod's Service silent."""
 

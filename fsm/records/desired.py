@@ -3,8 +3,8 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
+from fsm.records.backends import DeviceRuling
 from fsm.records.cluster import Backend, PodTarget
-from fsm.records.devices import DeviceRuling
 from fsm.records.egress import InnerClaim, PathProbe
 from fsm.records.finishing import DetourTerms, FormerOwner, PoolPorts
 from fsm.records.forwarding import Forward, PortMapping, digest

@@ -1,6 +1,7 @@
 """Records for the two halves of port forwarding: from an edge's address to a pool, and from a pool to a service."""
 
 from bisect import bisect_right
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from hashlib import sha256
@@ -209,3 +210,16 @@ def _hashed_options(forward: Forward) -> tuple[object, ...]:
     if forward.backup_port:
         return forward.check_interval_s, forward.backup, forward.backup_port
     return () if forward.check_interval_s == CHECK_INTERVAL_S else (forward.check_interval_s,)
+
+
+def to_each_target(forwards: Iterable[Forward]) -> list[Forward]:
+    """Return a forward without a backup for each service that `forwards` may lead to."""
+    return [x for each in forwards for x in ((each.to_primary(), each.to_backup()) if each.backup_port else (each,))]
+
+
+@lru_cache(maxsize=4096)
+def unfiltered_digest(
+    mappings: tuple[PortMapping, ...], proxy_neighbors: bool, source_nat: tuple[SourceNat, ...]
+) -> str:
+    """Return the `digest` that these settings would have without their lists and limits."""
+    return digest(tuple(each.unrestricted() for each in mappings), proxy_neighbors, source_nat)

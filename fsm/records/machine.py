@@ -6,10 +6,9 @@ from operator import attrgetter
 from typing import Annotated
 
 from fsm.keys import MachineId
-from fsm.records.backends import BackendStatus
+from fsm.records.backends import BackendStatus, NameChange
 from fsm.records.desired import Plan
 from fsm.records.finishing import Finishing
-from fsm.records.host_names import NameChange
 from fsm.records.lans import Home
 from fsm.records.limits import Address, Certificate, PublicKey, Timestamp, one_of
 from fsm.records.outages import Uptime
@@ -151,7 +150,7 @@ class PoolRecord:
     had_second_node: bool = False
     """The pool's gateways are Kubernetes Nodes, and there have been at least two."""
     service_changes: tuple[ServiceChange, ...] = ()
-    """The latest changes, oldest first; see `fsm.pool.service_history`."""
+    """The latest changes, oldest first; see `fsm.pool.backend_history`."""
     move_reason: str = ""
     """The `MoveReason` of `last_move`."""
     uptime: Uptime | None = None
@@ -167,7 +166,7 @@ class PoolRecord:
     backends: BackendStatus | None = None
     """None unless a forward has or had a backup; see `fsm.backend.leader`."""
     name_changes: tuple[NameChange, ...] = ()
-    """The latest addresses of the forwards' host names, oldest first; see `fsm.pool.name_history`."""
+    """The latest addresses of the forwards' host names, oldest first; see `fsm.pool.backend_history`."""
     finishing: tuple[Finishing, ...] = ()
     """The former owners that still answer their open connections, oldest first; see `fsm.pool.finishing`."""
     unreplicated: bool = False
@@ -213,3 +212,20 @@ class HistoryEntry:
     schema: int = SCHEMA
     move_reason: str = ""
     """The `MoveReason` of the move that this transition begins."""
+
+
+@dataclass(frozen=True, slots=True)
+class DeletedPool:
+    """A tombstone that points to the history of a deleted pool.
+
+    `seq` is the pool's last history entry. The history is removed at `expires_ms`, in Unix time.
+
+    Stored in etcd under `spec/DeletedPool/NAME.SEQ`.
+    """
+
+    name: str
+    seq: int
+    expires_ms: int
+    schema: int = SCHEMA
+    outages: int = 0
+    """The pool's `Uptime.count`."""

@@ -4,14 +4,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from fsm.records.backends import BackendReport
-from fsm.records.checks import PLAIN, CheckBasis
+from fsm.records.backends import MAX_REPORTED_NAMES, BackendReport, NameAnswer
 from fsm.records.cluster import ClusterReport
 from fsm.records.desired import Plan
 from fsm.records.egress import MAX_COLLISIONS, MAX_INHERITED_ROUTES, MAX_UNANSWERED, Collision, InnerClaim, PathResult
 from fsm.records.finishing import MAX_FORMER_OWNERS, Remaining
 from fsm.records.host import MAX_WARNINGS, HostWarning
-from fsm.records.host_names import MAX_REPORTED_NAMES, NameAnswer
 from fsm.records.lans import LanEvidence
 from fsm.records.limits import (
     CHECKED,
@@ -36,6 +34,43 @@ from fsm.records.schema import SCHEMA
 from fsm.records.service_probes import ServiceProbeResult
 from fsm.records.sync import SyncReport
 from fsm.types import Probe, Session
+
+
+@dataclass(frozen=True, slots=True)
+class CheckBasis:
+    """Qualifies `NodePoolReport.service`. The defaults describe a check that speaks for itself."""
+
+    overruled: Text = ""
+    """The error of a check that counts as passing because the service is answering clients."""
+    unproven: Text = ""
+    """A UDP target that has replied neither to the check nor to a client."""
+    backed_off: Text = ""
+    """A target that is checked only now and then, because its host has rejected the checks."""
+    tentative: bool = False
+    """A gateway that has backed off is no comparison: the result is too new, or clients have used up a rate limit."""
+    filtered: bool = False
+    """The pool's health check fails because its connections are dropped or rejected, as by a network policy."""
+    unsettled: bool = False
+    """The application has only just begun to fail or to recover, and other gateways may not have asked it since."""
+    shared: bool = False
+    """The application that fails is on another host, where all gateways of this LAN reach the same one."""
+    application: bool = False
+    """The port is open, and the application behind it fails."""
+
+    def __or__(self, other: CheckBasis) -> CheckBasis:
+        return CheckBasis(
+            self.overruled or other.overruled,
+            self.unproven or other.unproven,
+            self.backed_off or other.backed_off,
+            self.tentative or other.tentative,
+            self.filtered or other.filtered,
+            self.unsettled or other.unsettled,
+            self.shared or other.shared,
+            self.application or other.application,
+        )
+
+
+PLAIN = CheckBasis()
 
 
 @dataclass(frozen=True, slots=True)

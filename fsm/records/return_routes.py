@@ -1,13 +1,13 @@
-"""Derives which LAN hosts must route through a pool's session address, for their setup and its checks."""
+"""Derives which LAN hosts must route through a pool's session address, and defines the notices that tell them."""
 
+import struct
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from zlib import crc32
 
-from fsm.records.forwarding import HOST, NO_CHECK, Forward, digest
-from fsm.records.forwards import to_each_target
+from fsm.records.forwarding import HOST, NO_CHECK, Forward, digest, to_each_target
 from fsm.records.outbound import SourceNat
 
 RETURN_ROUTE, OUTBOUND_ROUTE = "return-route", "outbound-route"
@@ -91,3 +91,35 @@ def gateway_digest(forwards: tuple[Forward, ...], session_addresses: Sequence[st
     An agent that would hide the clients' addresses or ignore outbound sources reports something else.
     """
     return digest(forwards) + ("r" if outbound or direct_forwards(forwards, session_addresses) else "")
+
+
+IP_PROTOCOL = 253
+"""For experiments (RFC 3692), so that no service of a host without the rule gets a notice."""
+TAG = 0x6267_0100
+"""The letters "bg" and the format's version. The last byte is the kind."""
+KINDS = {("tcp", False): 1, ("udp", False): 2, ("tcp", True): 3, ("udp", True): 4}
+"""By protocol, and whether the ports are withdrawn."""
+INTERVAL_S, VALID_S = 4, 10
+"""How often a port is named, and how long that outranks a withdrawal or another next hop."""
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class PortNotice:
+    """The ports `first` to `last` of `host` reply via `next_hop`.
+
+    A notice is an IP packet from that address, with a TTL of 255. The host needs no listening socket: an nftables rule
+    records the source and the first four bytes. This is wire format, since a host keeps its program across upgrades.
+    """
+
+    host: str
+    protocol: str
+    first: int
+    last: int
+    next_hop: str
+
+    @classmethod
+    def of(cls, forward: Forward, next_hop: str) -> PortNotice:
+        return cls(forward.to, forward.protocol, forward.to_port, forward.translated(forward.end_port), next_hop)
+
+    def payload(self, *, withdrawn: bool) -> bytes:
+        return struct.pack("!HHI", self.first, self.last, TAG + KINDS[self.protocol, withdrawn])

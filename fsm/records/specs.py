@@ -3,15 +3,14 @@
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
+from fsm.records.backends import DeviceRuling
 from fsm.records.cluster import Backend, PodTarget
-from fsm.records.devices import DeviceRuling
-from fsm.records.egress import DEFAULT_CONNECTION_LIMIT
+from fsm.records.egress import DEFAULT_CONNECTION_LIMIT, PolicyTransition, RetiredRoute
 from fsm.records.finishing import DEFAULT_DRAIN_S
 from fsm.records.forwarding import NO_CHECK, Forward, PortMapping
 from fsm.records.lans import Lan
 from fsm.records.limits import Name, Text, Timestamp
 from fsm.records.outbound import Outbound, SourceNat
-from fsm.records.policy import PolicyTransition, RetiredRoute
 from fsm.records.schema import SCHEMA
 from fsm.records.service_probes import ServiceTarget
 from fsm.records.services import PoolServices, PortRange

@@ -7,8 +7,7 @@ from functools import lru_cache
 from fsm.health.availability import blocks
 from fsm.health.skipped import ALL_ADDRESSES, NO_FAMILY
 from fsm.records import EdgePoolReport, EdgeReport, PathFault, PoolSpec
-from fsm.records.forwarding import digest
-from fsm.records.forwards import unfiltered_digest
+from fsm.records.forwarding import digest, unfiltered_digest
 from fsm.types import Probe
 
 

@@ -17,6 +17,7 @@ from fsm.fence import FenceState, resolve_overlaps
 from fsm.overlap import aggregate
 from fsm.records import EdgePool, HealthCheck, NodePool, Tunnel, TunnelConfig
 from fsm.records.address_lists import DIGEST_PATTERN, MAX_LISTS
+from fsm.records.backends import is_name
 from fsm.records.cluster import MAX_HOST_BACKENDS, MAX_PODS, Backend, PodTarget, is_pod_address
 from fsm.records.finishing import PoolPorts
 from fsm.records.forwarding import (
@@ -28,9 +29,8 @@ from fsm.records.forwarding import (
     Forward,
     PortMapping,
     PortRule,
+    to_each_target,
 )
-from fsm.records.forwards import to_each_target
-from fsm.records.host_names import is_name
 from fsm.records.outbound import MAX_SOURCES, SourceNat
 from fsm.records.service_probes import INTERVAL_S, MAX_INTERVAL_S, MAX_TARGETS, ServiceTarget
 from fsm.shards import MAX_SPREAD

@@ -33,8 +33,7 @@ from dataplane.wireguard.keys import read_private_key
 from fsm.numbers import DeviceGroup
 from fsm.records import AgentRecord, GatewayEgress
 from fsm.records.egress import EGRESS_CHECKS, NO_EGRESS
-from fsm.records.forwarding import Forward
-from fsm.records.forwards import to_each_target
+from fsm.records.forwarding import Forward, to_each_target
 from fsm.records.host import HostWarning
 from fsm.records.lans import TELLS_LAN
 from fsm.records.services import OUTBOUND_PODS

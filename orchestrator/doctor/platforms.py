@@ -10,7 +10,7 @@ import msgspec
 
 from dataplane.model import ADDRESS_HOLDER
 from fsm.health import platform_settings as settings
-from fsm.ranges import TUNNEL_RANGES
+from fsm.numbers import TUNNEL_RANGES
 from fsm.text import name_list, printable
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.doctor.platform_objects import Item, Platform

@@ -13,7 +13,7 @@ from fsm.health import lines
 from fsm.problems import WarningKind
 from fsm.records import Tunnel
 from fsm.records.host import HostWarning
-from fsm.records.sources import MAX_REPORTED_CHANGES, SourceChange, SourceHistory, SourcesReport
+from fsm.records.telemetry import MAX_REPORTED_CHANGES, SourceChange, SourceHistory, SourcesReport
 from fsm.text import name_list
 from orchestrator.agent.controller import Controller
 from orchestrator.agent.problems import format_error

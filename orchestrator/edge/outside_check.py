@@ -20,10 +20,9 @@ from dataplane.nft.arrivals import Arrival, Arrivals
 from dataplane.probe.echo_requests import send_request
 from dataplane.probe.outside import Request
 from fsm.health.availability import blocks
-from fsm.health.blocked_ports import blocked_faults
 from fsm.health.lines import address_of
 from fsm.health.outside import Outside, worst
-from fsm.health.public_ports import MAX_PORTS, TICK_S, Port, PortChecks, Round, Seen, inherited
+from fsm.health.public_ports import MAX_PORTS, TICK_S, Port, PortChecks, Round, Seen, blocked_faults, inherited
 from fsm.overlap import intersects, span
 from fsm.records import EdgePool, PathFault, Tunnel
 from fsm.records.forwarding import PortMapping

@@ -40,8 +40,7 @@ from fsm.hold_down import HoldDown
 from fsm.overlap import intersects, span
 from fsm.problems import FaultKind
 from fsm.records import EdgePool, PathFault
-from fsm.records.forwarding import PortMapping
-from fsm.records.forwards import unfiltered_digest
+from fsm.records.forwarding import PortMapping, unfiltered_digest
 from fsm.records.outbound import SourceNat
 from fsm.records.two_way import PublicPorts, public_ports
 from fsm.records.usage import PortUse, UsageReport, shared_ports

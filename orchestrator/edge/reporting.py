@@ -15,7 +15,7 @@ from fsm.fence import AcceptedCommand, FenceState
 from fsm.health.skipped import KEPT_PORT
 from fsm.records import EdgePool, EdgeReport, GatewayObservation, PathFault
 from fsm.records.finishing import Remaining
-from fsm.records.forwards import unfiltered_digest
+from fsm.records.forwarding import unfiltered_digest
 from fsm.records.service_probes import ServiceProbeResult
 from fsm.shards import pool_name
 from orchestrator.agent.persistence import PersistedState

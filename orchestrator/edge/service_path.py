@@ -5,8 +5,7 @@ from collections.abc import Collection
 from dataclasses import dataclass, field, replace
 from math import inf
 
-from fsm.records.service_probes import Outcome, ServiceProbeResult, ServiceTarget
-from fsm.records.watched import Doubt
+from fsm.records.service_probes import Doubt, Outcome, ServiceProbeResult, ServiceTarget
 
 TIMEOUT_S = 1.5
 """Long enough for the kernel to send the SYN twice."""

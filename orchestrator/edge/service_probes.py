@@ -17,8 +17,7 @@ from dataplane.nft.path_table import answered_addresses, answered_ports
 from dataplane.probe.connect import Rejected, handshake
 from fsm.overlap import PrefixIndex
 from fsm.records import EdgePool
-from fsm.records.service_probes import ServiceProbeResult, ServiceTarget
-from fsm.records.watched import MAX_WATCHED
+from fsm.records.service_probes import MAX_WATCHED, ServiceProbeResult, ServiceTarget
 from fsm.shards import MAX_SPREAD, pool_name, shard_name
 from orchestrator.agent.controller import Controller
 from orchestrator.agent.tunnel_ends import probe_source, probe_source_ipv6

@@ -16,7 +16,7 @@ from fsm.numbers import RulePriority
 from fsm.records import EdgePool, Tunnel, TunnelConfig
 from fsm.records.forwarding import PortRule
 from fsm.records.public_ports import PortProof
-from fsm.records.sources import SourceHistory
+from fsm.records.telemetry import SourceHistory
 from orchestrator.agent.controller import BirdFragment
 from orchestrator.agent.tunnel_ends import probe_source, probe_source_ipv6
 from orchestrator.config.edge_agent import EdgeAgentConfig

@@ -9,8 +9,8 @@ from typing import Any
 
 from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec, PoolSpec
+from fsm.records.backends import is_name
 from fsm.records.forwarding import Forward, PortMapping
-from fsm.records.host_names import is_name
 from fsm.same_service import PortId
 from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode

@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Literal
 
 from fsm.records import PoolSpec
+from fsm.records.backends import is_name
 from fsm.records.forwarding import (
     CHECK_INTERVAL_S,
     CONNECT,
@@ -16,7 +17,6 @@ from fsm.records.forwarding import (
     PortMapping,
     format_ports,
 )
-from fsm.records.host_names import is_name
 from fsm.records.return_routes import nat_addresses
 from fsm.same_service import Port, ports_of
 from orchestrator.expose.editing import short_source

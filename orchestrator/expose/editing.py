@@ -3,8 +3,8 @@
 from collections.abc import Collection, Sequence
 
 from fsm.overlap import intersects, span
+from fsm.records.backends import is_name
 from fsm.records.forwarding import FIRST_PORT, HOST, NO_CHECK, PortMapping
-from fsm.records.host_names import is_name
 from orchestrator.expose.client_options import NONE
 from orchestrator.expose.requests import Request, Route
 from orchestrator.manifests.exposures import GATEWAY

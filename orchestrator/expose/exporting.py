@@ -8,8 +8,8 @@ import yaml
 
 from dataplane.range_text import format_ranges
 from fsm.access import has_allow_list
+from fsm.numbers import POOL_RANGES
 from fsm.overlap import intersects, span
-from fsm.ranges import POOL_RANGES
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.same_service import Pair, Port, pairs, ports_of
 from fsm.text import name_list

@@ -1,6 +1,6 @@
 """Decides whether a LAN host sees its clients, and refuses what works only if they are hidden. No I/O."""
 
-from fsm.records.host_names import is_name
+from fsm.records.backends import is_name
 from orchestrator.manifests.forwarding import ForwardSpec
 
 OPTION = "--no-keep-client-address"

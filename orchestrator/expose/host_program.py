@@ -12,8 +12,7 @@ from collections.abc import Iterable
 from ipaddress import ip_address, ip_network
 
 from fsm.numbers import ROUTED_HOST_NFT_PREFIX, Mark, Priority, RouteTable, RulePriority, Snat
-from fsm.records.port_notices import IP_PROTOCOL, KINDS, TAG, VALID_S
-from fsm.records.return_routes import CHECK_SOURCES, NEXT_HOPS
+from fsm.records.return_routes import CHECK_SOURCES, IP_PROTOCOL, KINDS, NEXT_HOPS, TAG, VALID_S
 from fsm.types import MAX_CHECK_INTERVAL_S
 from orchestrator.expose.host_routes import OWN_ROUTES, HostRoutes, not_routed
 

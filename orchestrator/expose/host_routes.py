@@ -9,8 +9,7 @@ from fsm.numbers import RouteTable, RulePriority
 from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
 from fsm.records.outbound import INTERNAL_NETWORKS
-from fsm.records.port_notices import PortNotice
-from fsm.records.return_routes import CHECK_SOURCES, ReturnRoute, next_hop, return_routes
+from fsm.records.return_routes import CHECK_SOURCES, PortNotice, ReturnRoute, next_hop, return_routes
 from fsm.records.two_way import ScriptCheck, covers
 
 OWN_ROUTES = "lookup main suppress_prefixlength 7"

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from fsm.records import PoolSpec
-from fsm.records.forwards import to_each_target
-from fsm.records.host_names import named_targets
+from fsm.records.backends import named_targets
+from fsm.records.forwarding import to_each_target
 from fsm.same_service import Port, Surroundings, pairs
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError

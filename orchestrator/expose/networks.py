@@ -14,8 +14,8 @@ from dataplane.errors import DataplaneError
 from dataplane.host.networks import host_networks
 from fsm.overlap import intersects, span
 from fsm.records import Identity, PoolSpec
-from fsm.records.forwards import to_each_target
-from fsm.records.host_names import is_name
+from fsm.records.backends import is_name
+from fsm.records.forwarding import to_each_target
 from fsm.records.return_routes import nat_addresses
 from fsm.records.usage import SITE_LENGTH, is_summary
 from orchestrator.client.environment import Environment, with_store

@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Iterator, Sequence
 
 from fsm.records import PoolSpec
-from fsm.records.forwards import to_each_target
-from fsm.records.host_names import is_name
+from fsm.records.backends import is_name
+from fsm.records.forwarding import to_each_target
 from fsm.records.two_way import covers
 
 

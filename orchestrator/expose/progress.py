@@ -9,7 +9,6 @@ from msgspec import convert
 
 from fsm.health.outside import Outside
 from fsm.problems import FaultKind, Level, WarningKind
-from fsm.reasons import FILTERS_PENDING
 from fsm.records import HealthCheck, PoolSpec
 from fsm.records.backends import ON_BACKUP
 from fsm.records.forwarding import (
@@ -23,7 +22,16 @@ from fsm.records.forwarding import (
     PortMapping,
 )
 from fsm.records.return_routes import return_routes
-from fsm.types import CHECK_BACKED_OFF, FLOWS_UNPROTECTED, SERVICE_ABSENT, SERVICE_UNPROVEN, NotReady, PoolState, Probe
+from fsm.types import (
+    CHECK_BACKED_OFF,
+    FILTERS_PENDING,
+    FLOWS_UNPROTECTED,
+    SERVICE_ABSENT,
+    SERVICE_UNPROVEN,
+    NotReady,
+    PoolState,
+    Probe,
+)
 from orchestrator.client.environment import Environment, run_blocking
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status

@@ -8,7 +8,7 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import BeforeValidator, ConfigDict, Field, ValidationError, WithJsonSchema, model_validator
 
-from fsm.records.host_names import is_name, is_unicast
+from fsm.records.backends import is_name, is_unicast
 from fsm.shards import MAX_SPREAD
 from fsm.types import MAX_CHECK_INTERVAL_S
 from orchestrator.config.problems import flag, problems_of, quoted, ranged, setting

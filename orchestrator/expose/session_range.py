@@ -5,8 +5,8 @@ from dataclasses import replace
 
 from fsm.overlap import intersects, span
 from fsm.records import EdgeGatewaySpec
-from fsm.records.forwards import to_each_target
-from fsm.records.host_names import is_name
+from fsm.records.backends import is_name
+from fsm.records.forwarding import to_each_target
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.problems import quoted
 from orchestrator.expose.folder import Folder

@@ -4,7 +4,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
 
-from fsm.ranges import POOL_RANGES
+from fsm.numbers import POOL_RANGES
 from fsm.records import EdgeGatewaySpec
 from fsm.records.forwarding import PortMapping
 from orchestrator.client.environment import Environment

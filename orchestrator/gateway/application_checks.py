@@ -12,8 +12,8 @@ from dataplane.nft.clients import Activity
 from dataplane.probe.application import PRINTER_PORTS, Answer, Conversation, Question, Reaction, Speaks
 from dataplane.probe.forwards import Handover
 from fsm.ports import Clock
-from fsm.records.checks import PLAIN, CheckBasis
 from fsm.records.forwarding import EVERY_PORT, Forward, format_ports
+from fsm.records.reports import PLAIN, CheckBasis
 from fsm.types import Probe
 from orchestrator.gateway.application_state import CONFIRM_S, INTERVAL_S, ApplicationState
 from orchestrator.gateway.client_evidence import REPLY_S, ClientEvidence

@@ -16,8 +16,8 @@ from dataplane.nft.clients import Activity
 from fsm.health.service import worst_result
 from fsm.ports import Clock
 from fsm.records import HealthCheck, NodePool
-from fsm.records.checks import CheckBasis
 from fsm.records.forwarding import CHECK_INTERVAL_S, EVERY_PORT, FIRST_PORT, Forward, format_ports
+from fsm.records.reports import CheckBasis
 from orchestrator.gateway.client_evidence import CACHE_S, ClientEvidence, Unanswered
 from orchestrator.gateway.service_checks import Check, CheckContext, ForwardCheck, ServiceChecks
 

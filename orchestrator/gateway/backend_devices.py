@@ -18,10 +18,9 @@ from fsm.health.backend_devices import Findings, Holder
 from fsm.ports import Clock
 from fsm.problems import FaultKind, WarningKind
 from fsm.records import SCHEMA, PathFault
-from fsm.records.devices import DeviceRuling, is_mac
+from fsm.records.backends import DeviceRuling, is_mac, is_name
 from fsm.records.forwarding import Forward
 from fsm.records.host import HostWarning
-from fsm.records.host_names import is_name
 from orchestrator.agent.controller import Controller
 from orchestrator.gateway.return_routes import MAX_PREFIXES
 from orchestrator.process import state_file

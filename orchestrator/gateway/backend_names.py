@@ -12,9 +12,9 @@ from functools import partial
 from dataplane.wireguard.resolver import addresses_of, is_not_found
 from fsm.problems import WarningKind
 from fsm.records import NodePool
+from fsm.records.backends import MAX_REPORTED_NAMES, NameAnswer, NameKey, NameProblem, named_targets
 from fsm.records.forwarding import Forward
 from fsm.records.host import HostWarning
-from fsm.records.host_names import MAX_REPORTED_NAMES, NameAnswer, NameKey, NameProblem, named_targets
 from fsm.targets import Target
 from fsm.text import name_list
 from orchestrator.agent.controller import Controller

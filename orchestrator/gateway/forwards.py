@@ -18,9 +18,8 @@ from dataplane.probe.responder import ProbeNamespace
 from fsm.overlap import span
 from fsm.problems import FaultKind
 from fsm.records import NodePool, PathFault, TunnelConfig
-from fsm.records.forwarding import Forward
-from fsm.records.forwards import to_each_target
-from fsm.records.host_names import is_name
+from fsm.records.backends import is_name
+from fsm.records.forwarding import Forward, to_each_target
 from fsm.records.return_routes import gateway_digest
 from fsm.targets import Target, permits
 from fsm.types import Probe

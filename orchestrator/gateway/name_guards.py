@@ -9,8 +9,8 @@ from ipaddress import ip_address, ip_network
 
 from dataplane.probe.responder import ProbeNamespace
 from fsm.overlap import intersects, span
+from fsm.records.backends import is_unicast
 from fsm.records.forwarding import Forward
-from fsm.records.host_names import is_unicast
 from fsm.targets import Target, permits
 from orchestrator.gateway.state import NodeState
 

@@ -6,7 +6,7 @@ from ipaddress import ip_address
 from math import inf
 
 from fsm.hold_down import HoldDown
-from fsm.records.host_names import MAX_ALTERNATIVES, NameAnswer, NameKey, NameProblem
+from fsm.records.backends import MAX_ALTERNATIVES, NameAnswer, NameKey, NameProblem
 
 REPORT_AFTER_S = 8.0
 """While there is an address, lookups must fail for this long to be reported. A DNS server's restart takes less."""

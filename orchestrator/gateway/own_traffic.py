@@ -4,7 +4,7 @@ from collections.abc import Mapping
 
 from dataplane.nft.routing_guard import OwnTraffic
 from fsm.records import NodePool
-from fsm.records.host_names import is_unicast
+from fsm.records.backends import is_unicast
 from fsm.records.return_routes import direct_forwards
 from orchestrator.gateway.controller import GatewayPoolController
 

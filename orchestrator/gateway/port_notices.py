@@ -7,8 +7,7 @@ from math import inf
 from dataplane.routed_hosts import send_notice
 from fsm.hold_down import HoldDown
 from fsm.records import NodePool
-from fsm.records.port_notices import PortNotice
-from fsm.records.return_routes import return_routes
+from fsm.records.return_routes import PortNotice, return_routes
 from fsm.targets import Target, permits
 from orchestrator.gateway.controller import GatewayPoolController
 

@@ -9,13 +9,11 @@ from dataplane.probe.lan import LanProbe
 from fsm.health.features import Requirements
 from fsm.health.service import worst_result
 from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition, SyncReport
-from fsm.records.backends import BackendReport
-from fsm.records.checks import PLAIN, CheckBasis
+from fsm.records.backends import BackendReport, NameAnswer
 from fsm.records.cluster import ClusterReport
-from fsm.records.host_names import NameAnswer
 from fsm.records.lans import LanEvidence
 from fsm.records.replacement import ReplacementReport
-from fsm.records.reports import EdgeView
+from fsm.records.reports import PLAIN, CheckBasis, EdgeView
 from fsm.types import Feature, Probe, family_of
 from orchestrator.agent.runtime import MAX_FAULTS, RECONCILIATION, AgentRuntime
 from orchestrator.gateway.service_checks import ServiceChecks

@@ -21,8 +21,7 @@ from fsm.problems import FaultKind, WarningKind
 from fsm.records import PathFault, TunnelConfig
 from fsm.records.forwarding import CHECK_INTERVAL_S, HOST, NO_CHECK, Forward
 from fsm.records.host import HostWarning
-from fsm.records.port_notices import INTERVAL_S
-from fsm.records.return_routes import ReturnRoute, direct_forwards, is_next_hop_only, return_routes
+from fsm.records.return_routes import INTERVAL_S, ReturnRoute, direct_forwards, is_next_hop_only, return_routes
 from fsm.records.two_way import ScriptCheck
 from fsm.targets import Target, permits
 from fsm.text import name_list

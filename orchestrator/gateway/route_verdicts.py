@@ -8,8 +8,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 from enum import IntEnum
 
-from fsm.records.forwarding import Forward
-from fsm.records.forwards import to_each_target
+from fsm.records.forwarding import Forward, to_each_target
 from fsm.records.return_routes import ReturnRoute, next_hop
 from orchestrator.gateway.state import NodeState
 

@@ -15,8 +15,8 @@ from dataplane.probe.service import CheckResult, Reach, run_check
 from fsm.health.service import worst_result
 from fsm.ports import Clock
 from fsm.records import HealthCheck, NodePool
-from fsm.records.checks import PLAIN, CheckBasis
 from fsm.records.forwarding import CHECK_INTERVAL_S, CONNECT, EVERY_PORT, FIRST_PORT, HOST, NO_CHECK, Forward
+from fsm.records.reports import PLAIN, CheckBasis
 from fsm.types import Probe
 from orchestrator.gateway.application_checks import ApplicationChecks, KnownProtocols
 from orchestrator.gateway.check_backoff import MAX_TRIAL_INTERVAL_S, WINDOW_S, Backoff, RateLimits

@@ -17,7 +17,7 @@ from fsm.numbers import RulePriority
 from fsm.overlap import aggregate
 from fsm.records import HealthCheck, NodePool, Tunnel, TunnelConfig
 from fsm.records.outbound import INTERNAL_NETWORKS
-from fsm.records.port_notices import PortNotice
+from fsm.records.return_routes import PortNotice
 from fsm.records.two_way import RoutedPort, covers
 from orchestrator.config.egress import Egress
 from orchestrator.config.node_agent import NodeAgentConfig

@@ -8,8 +8,8 @@ from fsm.pool.desired import NODE
 from fsm.pool.effects import Write
 from fsm.problems import FaultKind
 from fsm.records import EdgeGatewaySpec, NodeReport, Request
-from fsm.records.devices import MAX_RULINGS, DeviceRuling, is_mac
-from fsm.records.forwards import to_each_target
+from fsm.records.backends import MAX_RULINGS, DeviceRuling, is_mac
+from fsm.records.forwarding import to_each_target
 from fsm.text import name_list
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND

@@ -10,8 +10,8 @@ from fsm.pool.desired import AgentId, tunnel_configs, tunnel_inputs
 from fsm.pool.effects import Write
 from fsm.pool.view import PoolView
 from fsm.records import EdgeReport, Request, TunnelConfig
+from fsm.records.backends import CONFIRM_VERB
 from fsm.records.claims import RELEASE_VERB
-from fsm.records.devices import CONFIRM_VERB
 from fsm.shards import machine_name, pool_name
 from fsm.text import attributed
 from fsm.types import END_CONNECTIONS_VERB, HANDOVER_VERB, PING_VERB

@@ -5,9 +5,8 @@ from functools import partial
 from itertools import chain
 
 from fsm.pool.desired import NODE
-from fsm.pool.failback import Failback, FailureHistory
 from fsm.pool.homes import home_of
-from fsm.pool.placement import Placement, carriers_of, placement_of
+from fsm.pool.placement import Failback, FailureHistory, Placement, carriers_of, placement_of
 from fsm.pool.view import PoolView
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord, PoolSpec
 from fsm.shards import pool_name

@@ -8,15 +8,14 @@ from fsm.health.causes import Shutdown
 from fsm.keys import DesiredKey, MachineId, MachineKey
 from fsm.kinds import KINDS
 from fsm.pool import core
+from fsm.pool.backend_history import with_name_changes, with_service_change
 from fsm.pool.conditions import update_status, with_known_edges
 from fsm.pool.desired import AgentId, with_shard_announcements
 from fsm.pool.effects import Write
 from fsm.pool.evaluate import next_event
 from fsm.pool.events import Event, PoolEvent
-from fsm.pool.name_history import with_name_changes
 from fsm.pool.outages import Coverage, track_outages
 from fsm.pool.placement import restrict_desired
-from fsm.pool.service_history import with_service_change
 from fsm.pool.view import PoolView
 from fsm.records import EdgePool, NodePool, PoolRecord
 from fsm.shards import pool_name

@@ -6,7 +6,7 @@ from prometheus_client.core import Metric
 
 from fsm.health.gateway import HealthSnapshot, assess_gateway
 from fsm.health.service_probe import probe_results
-from fsm.records.watched import Doubt
+from fsm.records.service_probes import Doubt
 from fsm.shards import pool_name
 from fsm.types import Heartbeat, Probe, family_of
 from orchestrator.process.metric_families import Labels, gauge

@@ -14,7 +14,7 @@ from fsm.pool.handover import handover_obstacle
 from fsm.pool.selection import candidates, is_automatic, reachable_gateways
 from fsm.pool.view import PoolView
 from fsm.records import FailureDrill, GatewayDrain, PoolRecord, Request
-from fsm.records.devices import CONFIRM_VERB
+from fsm.records.backends import CONFIRM_VERB
 from fsm.shards import machine_name, pool_name, shard_label
 from fsm.text import attributed, name_list
 from fsm.types import MANUAL, POOL_VERBS, STABLE, PoolState, Probe

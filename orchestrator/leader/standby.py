@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping
 from fsm.health.redundancy import absent_on
 from fsm.health.standby import not_ready_reason
 from fsm.keys import DesiredKey, MachineId
-from fsm.lans.messages import is_undecided, undecided_reason, whereabouts
+from fsm.lans.learning import is_undecided, undecided_reason, whereabouts
 from fsm.pool.desired import announcers
 from fsm.pool.effects import Write
 from fsm.pool.handover import handover_obstacle

@@ -7,8 +7,8 @@ from operator import attrgetter
 
 from fsm.health.availability import health_for_pool
 from fsm.health.features import Requirements, gateways_for, requirements_of
-from fsm.health.filtered_checks import with_edge_evidence
 from fsm.health.gateway import GatewayView
+from fsm.health.service import with_edge_evidence
 from fsm.keys import MachineId
 from fsm.kinds import KINDS
 from fsm.pool.table import MOVING

@@ -10,12 +10,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from ipaddress import ip_address, ip_network
 
+from fsm.numbers import POOL_RANGES
 from fsm.overlap import span
-from fsm.ranges import POOL_RANGES
 from fsm.records import PoolSpec
-from fsm.records.forwarding import PortMapping, format_ports
-from fsm.records.forwards import to_each_target
-from fsm.records.host_names import is_name
+from fsm.records.backends import is_name
+from fsm.records.forwarding import PortMapping, format_ports, to_each_target
 from orchestrator.config.problems import quoted
 from orchestrator.manifests.forwarding import client_prefix, parse_host, unicast
 from orchestrator.manifests.loader import Intent

@@ -7,6 +7,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import ConfigDict, Field, JsonValue, model_validator
 
 from fsm.records.address_lists import MAX_LISTS, ListRef
+from fsm.records.backends import EXCLUDED_PATTERN, MAX_NAME_LENGTH, NAME_PATTERN, is_name, is_unicast
 from fsm.records.forwarding import (
     CHECK_INTERVAL_S,
     HOST,
@@ -20,7 +21,6 @@ from fsm.records.forwarding import (
     PortMapping,
     PortRule,
 )
-from fsm.records.host_names import EXCLUDED_PATTERN, MAX_NAME_LENGTH, NAME_PATTERN, is_name, is_unicast
 from fsm.records.services import PortRange
 from fsm.types import MAX_CHECK_INTERVAL_S
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting

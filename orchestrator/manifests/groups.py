@@ -6,7 +6,7 @@ from typing import Annotated, Literal, Self
 
 from pydantic import ConfigDict, Field, JsonValue, model_validator
 
-from fsm.ranges import TUNNEL_RANGES
+from fsm.numbers import TUNNEL_RANGES
 from fsm.records.finishing import DEFAULT_DRAIN_S, MAX_DRAIN_S
 from fsm.types import MAX_EDGES, MAX_GATEWAYS
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting

@@ -11,8 +11,8 @@ from dataclasses import dataclass, replace
 from fsm.overlap import Span, intersects, span
 from fsm.pool.homes import allowed_gateways, home_of
 from fsm.records import EdgeGatewaySpec, Identity, PoolRecord, PoolSpec
-from fsm.records.forwards import to_each_target
-from fsm.records.host_names import is_name
+from fsm.records.backends import is_name
+from fsm.records.forwarding import to_each_target
 from orchestrator.config.problems import Problem, quoted
 
 _Scope = frozenset[str] | None

@@ -7,8 +7,8 @@ from typing import Any
 from dataplane.errors import KernelError
 from dataplane.firewall.evaluation import redirected_port
 from dataplane.host.networks import HostNetwork, host_networks, overlapping
+from fsm.numbers import TUNNEL_RANGES
 from fsm.overlap import aggregate, intersects, span
-from fsm.ranges import TUNNEL_RANGES
 from fsm.records import EdgeGatewaySpec
 from orchestrator.agent.host_conflicts import foreign_port_owner
 from orchestrator.agent.tunnel_guard import is_narrow

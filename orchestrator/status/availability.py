@@ -7,23 +7,27 @@ from msgspec import to_builtins
 from fsm.backend import conditions as backends
 from fsm.health.availability import blocks, health_for_pool, is_observed, kubernetes_conditions, path_conditions
 from fsm.health.features import Requirements, filter_snapshot, gateways_for, requirements_of
-from fsm.health.filtered_checks import with_edge_evidence
 from fsm.health.gateway import GatewayView, HealthSnapshot, assess_gateway
 from fsm.health.local_traffic import ENDPOINTS_MISSING
 from fsm.health.names import NAME_CONDITIONS, current_answers, name_conditions
-from fsm.health.probe_results import latest_results
 from fsm.health.redundancy import absent_on, expected_on, lost_on
-from fsm.health.service import SERVICE_DEGRADED, basis_conditions, service_conditions
-from fsm.health.service_probe import pool_outcome, probe_results, unchecked_conditions, unreachable_conditions
+from fsm.health.service import SERVICE_DEGRADED, basis_conditions, service_conditions, with_edge_evidence
+from fsm.health.service_probe import (
+    latest_results,
+    pool_outcome,
+    probe_results,
+    unchecked_conditions,
+    unreachable_conditions,
+)
 from fsm.health.shared_ports import SERVICE_REFUSED
 from fsm.pool.desired import NODE
 from fsm.pool.placement import carriers_of, placement_of
 from fsm.pool.split import EDGES_SPLIT, split_conditions
-from fsm.reasons import FILTERS_PENDING
 from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
-from fsm.records.checks import PLAIN
+from fsm.records.reports import PLAIN
 from fsm.types import (
     BACKEND_CONDITIONS,
+    FILTERS_PENDING,
     SERVICE_ABSENT,
     SERVICE_UNREACHABLE,
     UNSERVED_CONDITIONS,

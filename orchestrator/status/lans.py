@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from fsm.keys import DesiredKey
-from fsm.lans.messages import undecided_reason
+from fsm.lans.learning import undecided_reason
 from fsm.problems import WarningKind
 from fsm.records import NodeReport
 from fsm.records.host import HostWarning

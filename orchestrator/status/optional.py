@@ -2,9 +2,8 @@
 
 from fsm.health.served import availability
 from fsm.problems import FaultKind
-from fsm.reasons import NAME_OUTDATED, NAME_UNRESOLVED
 from fsm.shards import pool_name
-from fsm.types import NO_ENDPOINTS, SERVICE_DOWN, Probe
+from fsm.types import NAME_OUTDATED, NAME_UNRESOLVED, NO_ENDPOINTS, SERVICE_DOWN, Probe
 from orchestrator.status.document import FaultStatus, GatewayStatus, PoolStatus, RawStatus
 from orchestrator.status.host_reasons import affected_pools
 from orchestrator.status.shards import by_shard

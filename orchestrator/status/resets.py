@@ -8,8 +8,7 @@ from fsm.health.availability import blocks
 from fsm.pool.affinity import backend_of
 from fsm.problems import FaultKind
 from fsm.records import EdgeGatewaySpec, PathFault, PoolSpec
-from fsm.records.forwarding import Forward, PortMapping
-from fsm.records.forwards import to_each_target
+from fsm.records.forwarding import Forward, PortMapping, to_each_target
 from fsm.shards import pool_name, shard_index
 from fsm.types import FLOWS_UNPROTECTED, STABLE, SyncState
 from orchestrator.status.document import GatewayStatus, PoolStatus

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Mapping
 from datetime import datetime, timedelta
 from typing import Any
 
-from fsm.records.sources import SourcesReport
+from fsm.records.telemetry import SourcesReport
 from fsm.text import name_list
 from orchestrator.process.clock import iso
 from orchestrator.status.records import Reader

@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from fsm.health.gateway import HealthSnapshot
 from fsm.records import PoolRecord, PoolSpec
-from fsm.records.forwards import to_each_target
-from fsm.records.host_names import is_name
+from fsm.records.backends import is_name
+from fsm.records.forwarding import to_each_target
 from fsm.shards import pool_name
 from fsm.text import limit_problems, name_list
 from fsm.types import STALE_AFTER_MS

@@ -10,9 +10,8 @@ import pytest
 
 from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.service import CheckResult
-from fsm.records.backends import BackendReport
+from fsm.records.backends import BackendReport, NameAnswer, NameProblem
 from fsm.records.forwarding import NO_CHECK, Forward, digest
-from fsm.records.host_names import NameAnswer, NameProblem
 from orchestrator.agent.validation import check_pool
 from orchestrator.gateway import backend_names, name_tracker
 from orchestrator.gateway.backend_names import BackendNames

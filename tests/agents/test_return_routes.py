@@ -12,7 +12,7 @@ from dataplane.probe.return_route import RouteResult
 from fsm.records import NodePool, TunnelConfig
 from fsm.records.forwarding import NO_CHECK, Forward
 from fsm.records.outbound import SourceNat
-from fsm.records.port_notices import PortNotice
+from fsm.records.return_routes import PortNotice
 from fsm.records.two_way import ScriptCheck
 from orchestrator.gateway import port_notices, return_routes
 from orchestrator.gateway.state import NodeState

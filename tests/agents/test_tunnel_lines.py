@@ -11,7 +11,7 @@ import pytest
 from dataplane.probe.prober import ProbeState
 from dataplane.probe.window import ProbeStats
 from fsm.health.lines import address_of
-from fsm.records.sources import MAX_CHANGES
+from fsm.records.telemetry import MAX_CHANGES
 from orchestrator.edge.lines import TunnelLines
 from orchestrator.edge.state import EdgeState
 from orchestrator.store.schema.records import decode, encode

@@ -3,7 +3,7 @@
 import pytest
 from msgspec import to_builtins
 
-from fsm.health.blocked_ports import blocked_faults
+from fsm.health.public_ports import blocked_faults
 from fsm.records.forwarding import PortMapping
 from fsm.records.public_ports import Standing
 from orchestrator.expose.progress import outcome

@@ -7,8 +7,7 @@ import pytest
 from typer.testing import CliRunner
 
 from fsm.records import AgentRecord
-from fsm.records.sources import SourceChange, SourcesReport
-from fsm.records.telemetry import TunnelsReport
+from fsm.records.telemetry import SourceChange, SourcesReport, TunnelsReport
 from orchestrator.cli.main import app
 from orchestrator.status.page import HistoryCache
 from tests.cli.fakes import KEYS, FakeSite

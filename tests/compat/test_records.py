@@ -13,7 +13,7 @@ from dataplane.sync.log_lookup import Query, lookup
 from fsm.records.address_lists import PackedList
 from fsm.records.clients import ClientsReport, Overloads
 from fsm.records.host import HostWarning
-from fsm.records.sources import SourcesReport
+from fsm.records.telemetry import SourcesReport
 from fsm.records.usage import UsageReport
 from orchestrator.agent.list_store import list_files
 from orchestrator.build import Build, read_build

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from fsm.health.backend_devices import Holder, Takeover
 from fsm.records import PoolRecord, backends, claims, egress
-from fsm.records.host_names import NameChange
+from fsm.records.backends import NameChange
 from fsm.records.lans import Home, Lan, Sighting
-from fsm.records.sources import SourceChange, SourceHistory
+from fsm.records.telemetry import SourceChange, SourceHistory
 from orchestrator.edge.state import EdgeState
 from orchestrator.gateway.backend_devices import KnownDevices
 from orchestrator.gateway.state import NodeState

@@ -15,7 +15,7 @@ import msgspec
 
 import orchestrator
 from dataplane.sync import log_files as log
-from fsm.records import EdgePoolReport, EdgeReport, clients, servers, sources, usage
+from fsm.records import EdgePoolReport, EdgeReport, clients, servers, telemetry, usage
 from fsm.records.host import HostWarning
 from orchestrator.dns import settings
 from orchestrator.kube.enrolment import report, secrets
@@ -62,9 +62,9 @@ def server_records():
     busiest = clients.PoolClients(1, 5, (clients.Client("198.51.100.7", 2, 3, True),))
     ports, networks = (usage.PortUse("tcp", 22, 22),), ("203.0.113.0/24",)
     observed = KEYS.observed_prefix("edge", "server")
-    source_change = sources.SourceChange("gw-a", 5, "192.0.2.1", "192.0.2.2", True)
+    source_change = telemetry.SourceChange("gw-a", 5, "192.0.2.1", "192.0.2.2", True)
     return {
-        KEYS.sources("server"): sources.SourcesReport((source_change,)),
+        KEYS.sources("server"): telemetry.SourcesReport((source_change,)),
         KEYS.spec(servers.STATE_KIND, "server"): state,
         KEYS.spec(servers.DRAIN_KIND, "server"): servers.ServerMark(state.drain),
         KEYS.spec(servers.ACCEPTED_KIND, "server"): servers.ServerMark("root: private port"),

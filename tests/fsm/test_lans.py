@@ -4,9 +4,8 @@ from dataclasses import dataclass, replace
 
 import pytest
 
-from fsm.lans.learning import MAX_ABANDONED, learn
+from fsm.lans.learning import MAX_ABANDONED, REPEAT_MS, learn
 from fsm.lans.links import Witness, beacon_digest
-from fsm.lans.survey import REPEAT_MS
 from fsm.pool.homes import home_of
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.lans import Home, LanEvidence, SurveyResult

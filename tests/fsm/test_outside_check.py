@@ -5,9 +5,17 @@ from math import inf
 
 import pytest
 
-from fsm.health.blocked_ports import MAX_DETAILED, blocked_faults
 from fsm.health.outside import Outside, worst
-from fsm.health.public_ports import INTERVAL_S, MAX_PORTS, TICK_S, PortChecks, Seen, inherited
+from fsm.health.public_ports import (
+    INTERVAL_S,
+    MAX_DETAILED,
+    MAX_PORTS,
+    TICK_S,
+    PortChecks,
+    Seen,
+    blocked_faults,
+    inherited,
+)
 from fsm.records.forwarding import PortMapping
 from fsm.text import MAX_TEXT_LENGTH
 

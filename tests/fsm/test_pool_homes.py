@@ -7,9 +7,16 @@ import pytest
 from fsm.health.gateway import GatewayView
 from fsm.hold_down import HoldDown
 from fsm.pool.desired import NODE
-from fsm.pool.failback import FailureHistory
 from fsm.pool.homes import NO_HOME, allowed_gateways, home_of, is_misplaced, lan_hosts
-from fsm.pool.placement import ANYWHERE, UNTRACKED, Placement, carriers_of, placement_of, restrict_desired
+from fsm.pool.placement import (
+    ANYWHERE,
+    UNTRACKED,
+    FailureHistory,
+    Placement,
+    carriers_of,
+    placement_of,
+    restrict_desired,
+)
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, NodePool, PoolRecord, PoolSpec
 from fsm.records.forwarding import Forward
 from fsm.records.lans import Home, Lan

@@ -5,8 +5,7 @@ from math import inf
 
 import pytest
 
-from fsm.budgets import reserve
-from fsm.pressure import Activity, Level, state_of
+from fsm.budgets import Activity, Level, reserve, state_of
 
 SIZE, TICK_S = 65_536, 0.75
 

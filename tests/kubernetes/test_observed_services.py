@@ -9,14 +9,13 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from fsm.health.cluster import find_impairments
-from fsm.health.filtered_checks import with_edge_evidence
+from fsm.health.cluster import find_impairments, uneven_pods
 from fsm.health.local_traffic import endpoint_conditions
+from fsm.health.service import with_edge_evidence
 from fsm.health.service_probe import unreachable_conditions
-from fsm.health.silent_pods import uneven_pods
 from fsm.records import EdgePool, EdgePoolReport, HealthCheck, NodePoolReport, NodeReport
-from fsm.records.checks import CheckBasis
 from fsm.records.cluster import ClusterReport, PodTarget
+from fsm.records.reports import CheckBasis
 from fsm.records.service_probes import ServiceProbeResult, ServiceTarget
 from fsm.records.services import PoolServices
 from orchestrator.edge import service_probes

@@ -5,10 +5,10 @@ from dataclasses import replace
 import pytest
 
 from fsm.health.names import name_conditions
-from fsm.pool.name_history import MAX_NAME_CHANGES
+from fsm.pool.backend_history import MAX_NAME_CHANGES
 from fsm.records import HealthCheck
+from fsm.records.backends import NameAnswer, NameProblem
 from fsm.records.forwarding import Forward, PortMapping, digest
-from fsm.records.host_names import NameAnswer, NameProblem
 from fsm.records.lans import Lan
 from orchestrator.cli.expose.listing import print_list, rows
 from orchestrator.cli.status_tables import show

@@ -6,7 +6,7 @@ import pytest
 
 from fsm.problems import FaultKind
 from fsm.records import NodeReport
-from fsm.records.devices import CONFIRM_VERB, DeviceRuling
+from fsm.records.backends import CONFIRM_VERB, DeviceRuling
 from fsm.records.forwarding import Forward
 from tests.leader.model import group, pool, settled
 

@@ -1,6 +1,6 @@
 """A service going down and up is in the history and the log, once each."""
 
-from fsm.pool.service_history import MAX_SERVICE_CHANGES
+from fsm.pool.backend_history import MAX_SERVICE_CHANGES
 from orchestrator.status import history_check
 from orchestrator.status.history import summaries
 from tests.leader.model import WEB, group

@@ -606,7 +606,7 @@ GROUPS = {
         ("tests/fsm/test_server_machine.py",),
     ),
     "placement": Group(
-        {f"fsm/pool/{name}.py": () for name in ("homes", "placement", "failback")}, ("tests/fsm/test_pool_homes.py",)
+        {f"fsm/pool/{name}.py": () for name in ("homes", "placement")}, ("tests/fsm/test_pool_homes.py",)
     ),
     "timers": Group(
         {"fsm/hold_down.py": (), "orchestrator/tasks/periodic.py": ()},

@@ -9,7 +9,7 @@ import typer
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.results import Result, with_result
 from orchestrator.client.errors import BgplbError, ExitCode
-lazy from fsm.records.devices import CONFIRM_VERB, is_mac
+lazy from fsm.records.backends import CONFIRM_VERB, is_mac
 lazy from orchestrator.client.requests import send_request
 lazy from orchestrator.config.problems import quoted
 

@@ -8,8 +8,7 @@ from typing import Any
 
 from fsm.records import PoolSpec
 from fsm.records.address_lists import ListRef
-from fsm.records.forwarding import RATE_PERIODS_S, Forward, PortMapping
-from fsm.records.forwards import to_each_target
+from fsm.records.forwarding import RATE_PERIODS_S, Forward, PortMapping, to_each_target
 from fsm.records.return_routes import OUTBOUND_ROUTE, nat_addresses
 from fsm.same_service import NOBODY
 from fsm.text import name_list

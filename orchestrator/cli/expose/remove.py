@@ -4,7 +4,7 @@ import re
 import sys
 
 from fsm.records import PoolSpec
-from fsm.records.forwards import to_each_target
+from fsm.records.forwarding import to_each_target
 from fsm.text import name_list
 from orchestrator.cli.expose import host_step
 from orchestrator.cli.expose.options import user_input

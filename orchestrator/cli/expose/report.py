@@ -8,8 +8,7 @@ from itertools import product
 
 from fsm.health.skipped import KEPT_PORT, NO_FAMILY
 from fsm.records import EdgeGatewaySpec, PoolSpec
-from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping
-from fsm.records.forwards import to_each_target
+from fsm.records.forwarding import HOST, NO_CHECK, Forward, PortMapping, to_each_target
 from fsm.records.return_routes import OUTBOUND_ROUTE, RETURN_ROUTE
 from fsm.text import name_list
 from orchestrator.cli.expose.access import Access

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
 
-from fsm.health.silent_pods import UNEVEN_AFTER_S, uneven_pods
+from fsm.health.cluster import UNEVEN_AFTER_S, uneven_pods
 from fsm.hold_down import HoldDown
 from fsm.keys import MachineId
 from fsm.records import NodeReport

@@ -8,9 +8,8 @@ from math import inf
 from fsm.derived import changed_keys
 from fsm.overlap import aggregate, span
 from fsm.records import HealthCheck, PoolSpec
-from fsm.records.service_probes import INTERVAL_S, MAX_TARGETS, ServiceTarget
+from fsm.records.service_probes import INTERVAL_S, MAX_TARGETS, MAX_WATCHED, Doubt, ServiceTarget
 from fsm.records.services import MAX_IN_USE, PoolServices
-from fsm.records.watched import MAX_WATCHED, Doubt
 from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.inputs.proxied import is_proxied

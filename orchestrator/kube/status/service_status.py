@@ -3,14 +3,13 @@
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from fsm.health.local_traffic import NOT_ON_OWNER, ON_NO_GATEWAY, local_services, unanswered_services
-from fsm.health.probe_results import latest_results
 from fsm.health.replacement import limits_of_service, plugin_of
 from fsm.health.served import availability_of, doubt_about, placed_shards
+from fsm.health.service_probe import latest_results
 from fsm.health.shared_ports import claim_faults
 from fsm.records import EdgeGatewaySpec, NodeReport, PoolRecord, PoolSpec
-from fsm.records.service_probes import ServiceProbeResult
+from fsm.records.service_probes import ServiceProbeResult, service_label
 from fsm.records.services import OUTBOUND_PODS
-from fsm.records.watched import service_label
 from fsm.shards import shard_label
 from fsm.text import name_list
 from fsm.types import NO_ENDPOINTS, PoolState

@@ -13,8 +13,7 @@ from dataplane.host import usage
 from dataplane.nft.client_limits import ClientLimits, Rules, budget_rules, limit_rules
 from dataplane.nft.owned import RulesRefused
 from fsm import budgets
-from fsm.budgets import Holder, Plan
-from fsm.pressure import REPORT_S, Activity, Level, state_of
+from fsm.budgets import REPORT_S, Activity, Holder, Level, Plan, state_of
 from fsm.problems import WarningKind
 from fsm.records import PathFault
 from fsm.records.forwarding import PortMapping

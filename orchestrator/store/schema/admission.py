@@ -14,8 +14,7 @@ from fsm.records import AgentRecord, EdgePoolReport, EdgeReport, EgressReport, N
 from fsm.records.clients import ClientsReport
 from fsm.records.limits import CHECKED, AtMost, KeepFirst, Rule
 from fsm.records.reports import DuplicateReport
-from fsm.records.sources import SourcesReport
-from fsm.records.telemetry import TrafficReport, TunnelsReport
+from fsm.records.telemetry import SourcesReport, TrafficReport, TunnelsReport
 from fsm.records.usage import UsageReport
 from fsm.text import printable
 from orchestrator.store.schema.key_text import MAX_VALUE_BYTES, TOO_LARGE

@@ -10,7 +10,7 @@ import pytest
 
 from dataplane.probe import devices as probe
 from fsm.health.backend_devices import DAY_MS, Holder, Takeover
-from fsm.records.devices import DeviceRuling
+from fsm.records.backends import DeviceRuling
 from fsm.records.forwarding import Forward
 from orchestrator.gateway.backend_devices import BackendDevices, Gateway, KnownDevices
 from orchestrator.process import state_file

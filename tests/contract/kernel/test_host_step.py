@@ -10,8 +10,7 @@ from dataplane.host.namespace import in_namespace
 from dataplane.nft.return_routes import hiding_rules
 from dataplane.routed_hosts import VerdictChannel, route_id, send_notice
 from fsm.records import EdgeGatewaySpec, EdgeSpec, PoolSpec
-from fsm.records.port_notices import IP_PROTOCOL, PortNotice
-from fsm.records.return_routes import ReturnRoute, is_next_hop_only
+from fsm.records.return_routes import IP_PROTOCOL, PortNotice, ReturnRoute, is_next_hop_only
 from fsm.records.two_way import ScriptCheck
 from orchestrator.expose import host_script
 from orchestrator.expose.host_program import file_name

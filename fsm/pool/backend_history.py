@@ -1,10 +1,12 @@
-"""Records when a pool's service goes down and comes up.
+"""Records when a pool's service goes down and comes up, and which addresses the host names in its forwards have had.
 
 These are no transitions of the pool's state machine. They are kept in its record.
 """
 
+from fsm.health.names import current_answers
 from fsm.pool.view import PoolView
 from fsm.records import PoolRecord, ServiceChange
+from fsm.records.backends import NameChange
 from fsm.text import printable
 from fsm.types import SERVICE_DOWN, Probe
 
@@ -34,3 +36,29 @@ def with_service_change(record: PoolRecord, view: PoolView, wall_ms: int) -> Poo
     else:
         return record
     return record.updated(service_changes=(*record.service_changes, change)[-MAX_SERVICE_CHANGES:])
+
+
+MAX_NAME_CHANGES = 10
+"""Few, because every step of a failover rewrites the record. The latest change of each name in use is kept too."""
+
+
+def with_name_changes(record: PoolRecord, view: PoolView, wall_ms: int) -> PoolRecord:
+    """Return `record` with a new entry for each name whose address on the owner is not the last one recorded."""
+    owner = record.owner or ""
+    if view.spec is None or owner not in view.node_reports or not view.node_reports[owner].names:
+        return record
+    answers = current_answers(view.spec, view.gateways, view.node_reports)
+    latest = {each.key: each for each in record.name_changes}
+    new = []
+    for key, by_gateway in answers.items():
+        answer, before = by_gateway.get(owner), latest[key].address if key in latest else ""
+        if answer is not None and answer.address not in ("", before):
+            change = NameChange(answer.name, answer.address, before, owner, wall_ms)
+            if change.key == key:  # a faulty report must not be recorded in every pass
+                new.append(change)
+                latest[key] = change
+    if not new:
+        return record
+    changes = (*record.name_changes, *new)
+    older = (each for each in changes[:-MAX_NAME_CHANGES] if each.key in answers and each is latest[each.key])
+    return record.updated(name_changes=(*older, *changes[-MAX_NAME_CHANGES:]))
