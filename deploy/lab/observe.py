@@ -31,7 +31,7 @@ FOREIGN_PRIORITY = 10085
 FOREIGN_TABLE = "bgplb_other"
 FOREIGN_ROUTES = {Role.EDGE: ("192.0.2.64/26", "main"), Role.GATEWAY: ("198.18.64.0/18", "10077")}
 _BETWEEN_SUBNETS = re.compile(rf"({'|'.join(map(str, RulePriority.LAST))}): from all to \S+ iif ")
-"""The rules of `orchestrator.agent.routing_backstop`, which differ between hosts."""
+"""The rules of `orchestrator.agent.routing_guard`, which differ between hosts."""
 
 
 def query_orchestrator(lab: Lab, request: dict[str, Any]) -> dict[str, Any]:

@@ -1,9 +1,10 @@
-"""Keeps a kernel counter for each pool prefix, and adds their increases up by pool and IP version.
+"""Measures each pool's traffic with kernel counters, and defines the snapshots of an agent's measurements for metrics.
 
+Each pool prefix has a counter, and their increases are added up by pool and IP version.
 The work is proportional to the number of pools, so it is done in slices, between which the event loop is free.
 """
 
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -19,6 +20,8 @@ from dataplane.nft.counters import (
     decode,
     element_of,
 )
+from dataplane.probe.prober import ProbeState
+from fsm.fence import FenceState
 from fsm.ports import Clock
 
 BATCH_SIZE = 200
@@ -177,3 +180,35 @@ def _add(totals: Totals, last: Totals, size: int | None, passed: int | None, see
     totals.packets += passed - last.packets
     totals.drops += drops - last.drops
     last.bytes, last.packets, last.drops = size, passed, drops
+
+
+@dataclass(frozen=True, slots=True)
+class EdgeReadings:
+    """An edge's measurements. `probes` is keyed by gateway; `overruns` counts losses of kernel route events."""
+
+    fence: FenceState
+    probes: Mapping[str, ProbeState | None]
+    overruns: int
+
+
+@dataclass(frozen=True, slots=True)
+class NodeReadings:
+    """`handshakes` maps each edge to the Unix time of its last WireGuard handshake."""
+
+    handshakes: Mapping[str, float | None]
+    tunnel_resets: int
+
+
+@dataclass(frozen=True, slots=True)
+class TrafficReadings:
+    """The traffic of each pool and IP version. `measures_drops` is for inbound and outbound traffic."""
+
+    pools: Mapping[str, Mapping[int, Directions]] = field(default_factory=dict)
+    measures_drops: tuple[bool, bool] = (True, True)
+    failing: bool = False
+
+
+def has_measurements(probe: ProbeState) -> bool:
+    """Whether a tunnel's RTT, jitter and loss are current. They stand still while it is silent."""
+    window = probe.stats
+    return window.round_trip_s is not None and probe.status != "unknown" and (probe.status != "failing" or window.lossy)

@@ -9,7 +9,7 @@ from dataplane.host.traffic import Traffic, traffic
 from dataplane.sync.control import SyncStatus
 from fsm.records import EdgePoolReport, EdgeReport, NodePoolReport, NodeReport
 from fsm.records.telemetry import TunnelTelemetry
-from orchestrator.agent.readings import TrafficReadings
+from orchestrator.agent.meter import TrafficReadings
 from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.config.egress import TenantNetwork
 from orchestrator.monitor.metrics import (

@@ -31,9 +31,9 @@ from fsm.problems import FaultKind
 from fsm.records import EdgePool, GatewayObservation, PathFault, TunnelConfig
 from fsm.shards import shard_index
 from orchestrator.agent.controller import Controller, DesiredState
+from orchestrator.agent.meter import EdgeReadings
 from orchestrator.agent.persistence import PersistedState
 from orchestrator.agent.problems import NoRetry
-from orchestrator.agent.readings import EdgeReadings
 from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.agent.validation import check_pool
 from orchestrator.config.edge_agent import EdgeAgentConfig

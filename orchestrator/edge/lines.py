@@ -16,8 +16,8 @@ from fsm.records.host import HostWarning
 from fsm.records.telemetry import MAX_REPORTED_CHANGES, SourceChange, SourceHistory, SourcesReport
 from fsm.text import name_list
 from orchestrator.agent.controller import Controller
+from orchestrator.agent.meter import has_measurements
 from orchestrator.agent.problems import format_error
-from orchestrator.agent.readings import has_measurements
 from orchestrator.agent.tunnel_ends import probe_source
 from orchestrator.edge.controller import EdgePoolController
 from orchestrator.tasks.periodic import Periodic

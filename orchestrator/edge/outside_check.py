@@ -28,8 +28,8 @@ from fsm.records import EdgePool, PathFault, Tunnel
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import INTERNAL_NETWORKS
 from orchestrator.agent.controller import Controller
+from orchestrator.agent.meter import has_measurements
 from orchestrator.agent.problems import format_error
-from orchestrator.agent.readings import has_measurements
 from orchestrator.agent.tunnel_ends import probe_source
 from orchestrator.edge import state as edge_state
 from orchestrator.edge.controller import EdgePoolController

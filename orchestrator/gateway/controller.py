@@ -25,9 +25,9 @@ from fsm.records import NodePool, PathFault, Precondition, StandbyAnswer, Tunnel
 from fsm.records.desired import HANDOVER
 from fsm.types import Probe
 from orchestrator.agent.controller import BirdFragment, Controller, DesiredState
+from orchestrator.agent.meter import NodeReadings
 from orchestrator.agent.persistence import PersistedState
 from orchestrator.agent.problems import REJECTED_ON_DISK
-from orchestrator.agent.readings import NodeReadings
 from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.agent.validation import check_pool, validate_pools
 from orchestrator.config.node_agent import NodeAgentConfig

@@ -6,9 +6,9 @@ from dataclasses import replace
 from dataplane.wireguard.port import ANY_PORT, PeerState, PeerUpdate, WireGuard
 from dataplane.wireguard.resolver import without_name
 from fsm.records import Tunnel, TunnelConfig
+from orchestrator.agent.meter import NodeReadings
 from orchestrator.agent.persistence import PersistedState
 from orchestrator.agent.problems import ENDPOINT
-from orchestrator.agent.readings import NodeReadings
 from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.gateway import state as node_state

@@ -18,7 +18,7 @@ from fsm.records import EdgePoolReport, EdgeReport, NodePoolReport, NodeReport
 from fsm.records.egress import PathResult
 from fsm.records.telemetry import BfdState, BgpState, TunnelTelemetry
 from fsm.types import Probe, family_of
-from orchestrator.agent.readings import EdgeReadings, NodeReadings, TrafficReadings, has_measurements
+from orchestrator.agent.meter import EdgeReadings, NodeReadings, TrafficReadings, has_measurements
 from orchestrator.egress.state import MAX_SNAT_PORTS
 from orchestrator.process.metric_families import Labels, Samples, Series, counter, gauge
 

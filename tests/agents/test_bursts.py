@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.agent import bursts, update_gate
+from orchestrator.agent import bursts, store_session
 from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
 from tests.agents.edge_world import EdgeWorld
@@ -23,10 +23,10 @@ def test_agent_batching_delay_scales_with_the_duration_of_a_large_update() -> No
 
 
 async def test_large_resync_delivers_only_changed_keys(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(update_gate, "MAX_REDELIVERED", 2)
+    monkeypatch.setattr(store_session, "MAX_REDELIVERED", 2)
     clock, delivered = VirtualClock(), list[Change]()
     store = FakeEtcd(clock).client()
-    gate = update_gate.UpdateGate(store, Keys(), "/d/", clock, delivered.extend, lambda *_, **__: None, pace=None)
+    gate = store_session.UpdateGate(store, Keys(), "/d/", clock, delivered.extend, lambda *_, **__: None, pace=None)
     for name in "abcd":
         await store.put(f"/d/{name}", b"1")
     await gate._resync()

@@ -1,8 +1,7 @@
 """When the forwarding checks attach their optional counters, and what a round without them counts for."""
 
 from dataplane.nft.path_table import Side
-from orchestrator.monitor.path.attention import HOLD_S, Attention
-from orchestrator.monitor.path.traffic import QUIET_ROUNDS, Loss
+from orchestrator.monitor.path.traffic import HOLD_S, QUIET_ROUNDS, Attention, Loss
 
 
 def changes(suspicious_seconds, duration_s):

@@ -14,7 +14,7 @@ from dataplane.probe.prober import ProbeState
 from dataplane.probe.window import ProbeStats
 from fsm.fence import FenceState
 from fsm.records.telemetry import TunnelsReport, TunnelTelemetry
-from orchestrator.agent.readings import EdgeReadings
+from orchestrator.agent.meter import EdgeReadings
 from orchestrator.monitor.metrics import EdgeSnapshot, edge_metrics
 from orchestrator.monitor.telemetry.tunnels import REPORT_INTERVAL_S, TunnelMonitor
 from orchestrator.process.registry import registry_of

@@ -2,13 +2,15 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
-from ipaddress import ip_network
+from ipaddress import ip_interface, ip_network
 from itertools import groupby
 
 from dataplane.firewall.advice import allow_forwarding, allow_input, allow_probes, follow_ufw_rules
+from dataplane.firewall.earlier_nat import EarlierNat
 from dataplane.firewall.evaluation import Drop, Firewall, Packets, is_private
 from dataplane.firewall.host_rules import manager
 from dataplane.firewall.ufw import shadowed_rules
+from dataplane.model import Address
 from dataplane.nft.listing import STRICT_RPF
 from dataplane.probe import connect
 from fsm.health.availability import blocks
@@ -283,3 +285,21 @@ def gateway_faults(firewall: Firewall, layout: Layout, version: int, *, forwards
             if found
             else replace(fault, fix=allow_probes(probe[1], layout.interface_prefix, RESPONDER.host_device))
         )
+
+
+def taken_ports(
+    listing: str, mappings: Sequence[PortMapping], uplinks: tuple[str, ...], addresses: Iterable[Address]
+) -> Iterator[PathFault]:
+    """Report the exposed ports whose clients another program's NAT rule gets first."""
+    if not (mappings and uplinks):
+        return
+    public = (ip_interface(each.cidr).ip for each in addresses if each.device in uplinks)
+    rules, own = EarlierNat(listing), [str(each) for each in public if not each.is_link_local]
+    for mapping in mappings:
+        if found := rules.taken(mapping, uplinks, own):
+            yield FaultKind.IN_USE.report(
+                mapping.decline_message(f"the NAT rule {found[1]} takes port {found[0]} first"),
+                (str(ip_network(mapping.to)),),
+                fix="choose another port, or remove that rule",
+                mapping=mapping.label,
+            )

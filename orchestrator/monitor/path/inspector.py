@@ -28,12 +28,10 @@ from fsm.records.host import MAX_WARNINGS, HostWarning
 from fsm.text import name_list, printable
 from orchestrator.migrations import drill_table
 from orchestrator.monitor.path import filters, routes
-from orchestrator.monitor.path.attention import Attention
-from orchestrator.monitor.path.foreign_marks import foreign_mark_faults
+from orchestrator.monitor.path.filters import taken_ports
 from orchestrator.monitor.path.layout import MAX_PREFIXES, RESPONDER, Layout, port_keys
-from orchestrator.monitor.path.routes import EdgeRoutes, Routes
-from orchestrator.monitor.path.taken_ports import taken_ports
-from orchestrator.monitor.path.traffic import Traffic
+from orchestrator.monitor.path.routes import EdgeRoutes, Routes, foreign_mark_faults
+from orchestrator.monitor.path.traffic import Attention, Traffic
 
 TOO_BIG = "too-big"
 """The kind of a finding that is reported as a note instead of a fault."""

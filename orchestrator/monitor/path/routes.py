@@ -1,6 +1,6 @@
 """Faults in a host's routing, found by asking the kernel where a client's packets would go."""
 
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from functools import cached_property, lru_cache
 from ipaddress import IPv4Address, IPv6Address, ip_address, ip_interface, ip_network
 from itertools import islice
@@ -382,3 +382,17 @@ def _sample(prefix: str) -> str:
     """An address from the middle of a prefix: the first and last may be a subnet's anycast or broadcast address."""
     version, first, last = span(prefix)
     return str((IPv4Address if version == 4 else IPv6Address)((first + last) // 2))
+
+
+def foreign_mark_faults(routes: Routes, devices: Collection[str]) -> Iterator[PathFault]:
+    """Yield faults for earlier rules that lead a gateway's replies to `devices` by their own mark, as mwan3's do."""
+    source = RESPONDER.inside_address(routes.version)
+    inside = routes.indexes.get(RESPONDER.host_device)
+    for rule in routes.rules():
+        # A rule that also compares our bits cannot match a reply that still has them.
+        comes_first = rule.priority <= RulePriority.BY_MARK
+        if inside and comes_first and rule.fwmark and not (rule.fwmask or ~0) & routes.layout.mask:
+            hop = routes.lookup.route(source, CLIENTS[routes.version][0], inside, rule.fwmark)
+            # Tailscale's rule leads its own packets to the main table, which is also where unmarked replies go.
+            if hop and hop.table == rule.table != TABLE_MAIN and routes.device(hop) in devices:
+                yield from gateway_faults(routes, rule.fwmark)

@@ -7,9 +7,8 @@ from dataplane.nft.counters import CountersDamaged
 from dataplane.probe.congestion import IN_USE_BYTES_PER_S
 from fsm.records.telemetry import MAX_POOLS, FlowStats, PoolTraffic, TrafficReport
 from orchestrator.agent.controller import Controller
-from orchestrator.agent.meter import BATCH_SIZE, Meter, Totals, paced_batches
+from orchestrator.agent.meter import BATCH_SIZE, Meter, Totals, TrafficReadings, paced_batches
 from orchestrator.agent.problems import format_error
-from orchestrator.agent.readings import TrafficReadings
 from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.tasks.periodic import Periodic
 

@@ -10,7 +10,7 @@ from dataplane.probe.prober import ProbeState
 from fsm.records import Tunnel
 from fsm.records.telemetry import BfdState, BgpState, TunnelsReport, TunnelTelemetry
 from orchestrator.agent.controller import Controller
-from orchestrator.agent.readings import has_measurements
+from orchestrator.agent.meter import has_measurements
 from orchestrator.edge.controller import EdgePoolController
 from orchestrator.tasks.idle import Pace
 from orchestrator.tasks.periodic import Periodic

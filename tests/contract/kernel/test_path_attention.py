@@ -15,8 +15,8 @@ from dataplane.nft.path_table import answered_addresses
 from fsm.numbers import DeviceGroup
 from fsm.records.forwarding import PortMapping
 from orchestrator.gateway.client_evidence import ClientEvidence, read_activity
-from orchestrator.monitor.path.attention import HOLD_S
 from orchestrator.monitor.path.inspector import Inspector
+from orchestrator.monitor.path.traffic import HOLD_S
 from tests.contract.kernel.forward_path import SERVICES, forward_path
 
 pytestmark = [pytest.mark.root, pytest.mark.system]

@@ -23,8 +23,7 @@ from orchestrator.agent import routing_guard
 from orchestrator.agent.controller import DesiredState, merge_desired
 from orchestrator.agent.problems import Problems
 from orchestrator.agent.reconciler import Reconciler
-from orchestrator.agent.routing_backstop import MAX_PAIRS, backstop
-from orchestrator.agent.routing_guard import RoutingGuard
+from orchestrator.agent.routing_guard import MAX_PAIRS, RoutingGuard, backstop
 from orchestrator.client.errors import BgplbError
 from orchestrator.gateway.own_traffic import own_traffic
 from orchestrator.migrations.open_routing import TRIAL_MS
