@@ -37,13 +37,12 @@ from orchestrator.daemons.agents import (
 )
 from orchestrator.daemons.edge_snapshots import EdgeSnapshots
 from orchestrator.daemons.metrics import edge_metrics_of
-from orchestrator.edge.address_lists import AddressLists
+from orchestrator.edge.address_lists import AddressLists, ListGeneration
 from orchestrator.edge.backup_schedule import BackupSchedule
 from orchestrator.edge.closed import ClosedPrefixes
 from orchestrator.edge.controller import EdgePoolController
 from orchestrator.edge.journal import EdgeJournal, journal_path
 from orchestrator.edge.lines import TunnelLines
-from orchestrator.edge.list_generation import ListGeneration
 from orchestrator.edge.loop_guard import LoopGuard
 from orchestrator.edge.lost_syns import LostSyns
 from orchestrator.edge.offloaded import OffloadedFlows
@@ -53,8 +52,7 @@ from orchestrator.edge.port_mappings import PortMappings
 from orchestrator.edge.resets import LostFlows
 from orchestrator.edge.service_probes import ServiceProbes
 from orchestrator.edge.spread import ClientSpreader
-from orchestrator.edge.state import EdgeState
-from orchestrator.edge.state_views import probe_sources
+from orchestrator.edge.state import EdgeState, probe_sources
 from orchestrator.edge.tunnel_filter import EdgeTunnelFilter
 from orchestrator.migrations.releases import EDGE_CAPABILITIES
 from orchestrator.monitor.clients.controller import ClientGuard

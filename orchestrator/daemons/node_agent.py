@@ -61,7 +61,7 @@ from orchestrator.daemons.agents import (
 from orchestrator.daemons.keeper_process import run_keeper
 from orchestrator.daemons.metrics import gateway_metrics_of
 from orchestrator.daemons.state_names import BACKEND_DEVICES, EDGE_FILTERS
-from orchestrator.edge.state_views import probe_sources
+from orchestrator.edge.state import probe_sources
 from orchestrator.egress.collisions import TenantCollisions
 from orchestrator.egress.controller import TenantEgress
 from orchestrator.egress.fabric_bfd import FabricBfd

@@ -1,27 +1,33 @@
-"""The edge controller that keeps the long address lists on disk and in the kernel.
+"""The edge controllers that keep the long address lists on disk and in the kernel, and old ones out of service.
 
 While a mapping uses such a list, all client filters are in the lists' table, because a rule can use only the sets of
 its own table. That table is written before the DNAT rules, so no port is ever mapped without its filter.
 """
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 
+from dataplane.diff import SetGroup
 from dataplane.errors import DataplaneError
+from dataplane.model import KernelState
 from dataplane.nft.allow_lists import allow_list_rules, set_name
+from dataplane.nft.generation import generation_rules, tunnel_group
 from dataplane.nft.list_table import ListTable
 from dataplane.nft.owned import RulesRefused
 from dataplane.nft.rules import Json
+from dataplane.nft.tunnel_match import is_in_group
 from fsm.keys import DesiredKey
+from fsm.numbers import DeviceGroup
 from fsm.records import PathFault
 from fsm.records.address_lists import LIST_TYPE, Ranges
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
-from orchestrator.agent.controller import Controller
+from orchestrator.agent.controller import Controller, DesiredState
 from orchestrator.agent.list_store import ListStore
 from orchestrator.agent.rules.isolation import RETRY_S
 from orchestrator.agent.rules.requests import Request, faults_of
+from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.edge import state as edge_state
 from orchestrator.edge.controller import EdgePoolController
@@ -159,3 +165,51 @@ def _refused_requests(mappings: Sequence[PortMapping], reasons: Mapping[str, str
         yield from ((allowing, reasons[ref.digest]) for ref in each.allow_lists if ref.digest in reasons)
         denying = replace(port_request(each), option="--deny-file")
         yield from ((denying, reasons[ref.digest]) for ref in each.deny_lists if ref.digest in reasons)
+
+
+class ListGeneration(Controller):
+    """The edge controller that keeps a reloaded rule set from serving with old lists; see `dataplane.nft.generation`.
+
+    It must precede `PortMappings`, which writes the table.
+
+    A change takes three steps, so that no client is refused: the table gets the new lists and accepts both
+    generations, the tunnels get the new one, and the next pass drops the old one from the table.
+    """
+
+    def __init__(
+        self,
+        runtime: AgentRuntime,
+        interface_prefix: str,
+        mappings: Callable[[], Sequence[PortMapping]],
+        groups: Callable[[], Mapping[str, int]],
+    ) -> None:
+        """`groups` reads the interface group of each tunnel."""
+        self._runtime, self._prefix, self._mappings, self._groups = runtime, interface_prefix, mappings, groups
+        self._wanted = DeviceGroup.TUNNELS
+        self._outdated: list[str] = []
+        self._may_have_generation = True
+        self._inputs: object = None
+        self._desired = DesiredState()
+
+    async def prepare(self) -> None:
+        mappings = self._mappings()
+        self._wanted = tunnel_group(mappings)
+        is_plain = self._wanted == DeviceGroup.TUNNELS and not self._may_have_generation
+        present = {} if is_plain else self._groups()
+        self._outdated = [device for device, group in present.items() if group != self._wanted]
+        self._may_have_generation = self._wanted != DeviceGroup.TUNNELS or bool(self._outdated)
+        accepted = {self._wanted, *(each for each in present.values() if is_in_group(each, DeviceGroup.TUNNELS))}
+        if (inputs := (mappings, accepted)) != self._inputs:
+            rules = generation_rules(mappings, self._prefix, accepted)
+            self._inputs, self._desired = inputs, DesiredState(KernelState(nft=rules))
+
+    def desired_state(self) -> DesiredState:
+        return self._desired
+
+    async def after_apply(self) -> None:
+        """A table that could not be replaced keeps its generation, and so its clients."""
+        runtime = self._runtime
+        with runtime.problems.capture("generation of the lists"):
+            if self._outdated and await runtime.kernel.nft.read() == runtime.desired_state().kernel.nft:
+                await runtime.kernel.netlink.apply([SetGroup(device, self._wanted) for device in self._outdated])
+                runtime.reconcile_soon = True

@@ -19,10 +19,9 @@ from orchestrator.agent.problems import Problems
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.edge import state as edge_state
 from orchestrator.edge.bgp_sessions import BgpSessions
-from orchestrator.edge.proof import unproven_targets
 from orchestrator.edge.rest import Rest
+from orchestrator.edge.shared_outage import SiteOutages, unproven_targets
 from orchestrator.edge.silence_watch import SilenceWatch
-from orchestrator.edge.site_outages import SiteOutages
 from orchestrator.edge.tcp_probe import TcpProbes
 from orchestrator.tasks.idle import Pace
 

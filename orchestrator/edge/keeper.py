@@ -24,16 +24,15 @@ from orchestrator.agent.persistence import PersistedState
 from orchestrator.agent.problems import NoRetry, format_error
 from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.config.edge_agent import EdgeAgentConfig
-from orchestrator.edge import kept_counts, kept_state
+from orchestrator.edge import kept_flows
 from orchestrator.edge.keeping import Hold, Keeping, begun_hold, following, with_hold, with_lent_flows, without
-from orchestrator.edge.kept_rules import KeptRules, Wanted
+from orchestrator.edge.kept_flows import KeptRules, Wanted
 from orchestrator.edge.moves import PoolMover, PoolUpdate
 from orchestrator.edge.plans import DeadGateway, dead_gateways
 from orchestrator.edge.resizing import Resize, find_resize
 from orchestrator.edge.routes import PoolRoutes
 from orchestrator.edge.shares import Loss, Share, ShareIndex
-from orchestrator.edge.state import EdgeState, by_gateway, commands
-from orchestrator.edge.state_views import probe_sources
+from orchestrator.edge.state import EdgeState, by_gateway, commands, probe_sources
 from orchestrator.edge.steering import Steering
 from orchestrator.edge.tasks import Tasks
 from orchestrator.edge.tunnels import Tunnels
@@ -99,7 +98,7 @@ class FlowKeeper(Controller):
     def index(self, shares: Iterable[Share]) -> ShareIndex:
         """Return an index that places conntrack entries in `shares`. Another thread may use it."""
         tunnels, marks = self.persisted.state.base.tunnels, self.config.marks
-        return ShareIndex(shares, kept_state.stamps(marks, tunnels), marks.mask, probe_sources(tunnels))
+        return ShareIndex(shares, kept_flows.stamps(marks, tunnels), marks.mask, probe_sources(tunnels))
 
     def remaining(self, pool: str, command: EdgePool) -> tuple[Remaining, ...]:
         """Return the counts for a pool's report. A former owner without a hold has nothing left at this edge."""
@@ -197,7 +196,7 @@ class FlowKeeper(Controller):
             failure = self.rules.refusal
         except DataplaneError as error:
             failure = format_error(error)
-        marked = kept_state.packet_marks(self.config.marks, self.persisted.state)
+        marked = kept_flows.packet_marks(self.config.marks, self.persisted.state)
         if any(hold and hold.gateway not in marked for _, hold in self._staged.values()):
             failure = f"marks.mask {self.config.marks.mask:#x} has too few bits for these gateways and shards"
         if failure:
@@ -364,7 +363,7 @@ class FlowKeeper(Controller):
                 wanted = self.rules.desired_state().kernel.routes
                 for gateway, tunnel in by_gateway(state.base).items():
                     if gateway in prefixes and gateway in self.tunnels.links:
-                        table = kept_state.table_of(tunnel)
+                        table = kept_flows.table_of(tunnel)
                         unused = prefixes[gateway].difference(x.prefix for x in wanted if x.table == table)
                         await PoolRoutes(self.runtime.kernel.netlink, table).remove(unused)
                         owned = (x for each in commands(state).values() if each.owner == gateway for x in each.prefixes)
@@ -386,7 +385,7 @@ class FlowKeeper(Controller):
         with self.runtime.problems.capture("kernel"):
             tables = {rule.table for rule in (await self.runtime.kernel.netlink.read(())).rules if rule.ours}
         tunnels, kept, now = self.persisted.state.base.tunnels, {}, self._clock.now()
-        intact = {each.name for each in tunnels if kept_state.table_of(each) in tables}
+        intact = {each.name for each in tunnels if kept_flows.table_of(each) in tables}
         for pool, (command, saved) in self._current(self._keeping).items():
             if saved and saved.gateways <= intact and (keeping := following(saved, command, now)):
                 kept[pool] = keeping
@@ -427,7 +426,7 @@ class FlowKeeper(Controller):
         if holds := self._holds():
             expired = [(pool, x.gateway) for pool, x in holds if now >= x.since_s + x.limit_s]
             self._end(expired, "its time is up")
-            marked = kept_state.packet_marks(self.config.marks, self.persisted.state)
+            marked = kept_flows.packet_marks(self.config.marks, self.persisted.state)
             self._end([(pool, x.gateway) for pool, x in holds if x.gateway not in marked], "it has no tunnel or mark")
             if not self._staged and (refusal := self.rules.refusal):
                 self._end([(pool, x.gateway) for pool, x in holds], refusal)
@@ -445,7 +444,7 @@ class FlowKeeper(Controller):
         untracked = self.untracked_flows if is_partial else tuple
         interval_s = COUNT_S if began_s < self._moved_s + EARLY_S else LATER_COUNT_S
         self._count_s = began_s + max(interval_s, COUNT_S_PER_POOL * len(holds))
-        counts = await asyncio.to_thread(kept_counts.count_open, index, untracked, self.is_busy)
+        counts = await asyncio.to_thread(kept_flows.count_open, index, untracked, self.is_busy)
         self._count_s = max(self._count_s, began_s + (self._clock.now() - began_s) / COUNT_SHARE)
         if counts is None:
             return
@@ -474,7 +473,7 @@ class FlowKeeper(Controller):
         mask = self.config.marks.mask
         try:
             await self.runtime.reconciler.load_rules()  # in case no pass has removed the rules that stamp
-            await asyncio.to_thread(kept_counts.forget_flows, stamped, everything, mask, is_interrupted)
+            await asyncio.to_thread(kept_flows.forget_flows, stamped, everything, mask, is_interrupted)
         except (DataplaneError, OSError) as error:
             self.runtime.log("stamps of connections not cleared", reason=format_error(error))
         if not is_interrupted():

@@ -57,7 +57,7 @@ from orchestrator.edge.leak_guard import is_diverting, leak_guard
 from orchestrator.edge.mapping_rules import MappingRules
 from orchestrator.edge.outside_check import PublicSide
 from orchestrator.edge.reset_guard import ResetGuard
-from orchestrator.edge.state_views import guard_mark, kept_prefixes
+from orchestrator.edge.state import guard_mark, kept_prefixes
 from orchestrator.edge.usage import NatRules, Networks, read_usage
 from orchestrator.tasks.periodic import Periodic
 

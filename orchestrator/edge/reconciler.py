@@ -15,12 +15,12 @@ from orchestrator.agent.validation import validate_fence
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.edge import ipv6
 from orchestrator.edge import state as edge_state
+from orchestrator.edge.announcements import RoutePoller
 from orchestrator.edge.bgp_sessions import BgpSessions
 from orchestrator.edge.commands import CommandQueue
 from orchestrator.edge.health import HealthMonitor
 from orchestrator.edge.moves import PoolMover
 from orchestrator.edge.orphans import PoolRemover
-from orchestrator.edge.route_poller import RoutePoller
 from orchestrator.edge.state import EdgeState
 from orchestrator.edge.steering import Steering
 from orchestrator.edge.tunnels import Tunnels

@@ -21,13 +21,12 @@ from fsm.shards import pool_name
 from orchestrator.agent.persistence import PersistedState
 from orchestrator.agent.problems import NoRetry
 from orchestrator.agent.runtime import MAX_FAULTS, AgentRuntime
-from orchestrator.edge.announcements import AnnouncementBatcher, announcers
+from orchestrator.edge.announcements import AnnouncementBatcher, RoutePoller, announcers
 from orchestrator.edge.backlog import BATCH_SIZE, Backlog
 from orchestrator.edge.fallback import LeaderWait
 from orchestrator.edge.health import HealthMonitor, as_reported
 from orchestrator.edge.moves import PoolMover
 from orchestrator.edge.plans import failover_log_fields
-from orchestrator.edge.route_poller import RoutePoller
 from orchestrator.edge.state import EdgeState
 from orchestrator.edge.tasks import Tasks
 from orchestrator.edge.tunnels import Tunnels

@@ -1,14 +1,16 @@
-"""Detects an outage that affects all gateways, such as a failure of their uplink or a pause of the edge. No I/O.
+"""Detects a fault that all gateways or those of one LAN share, such as a failed uplink or a pause of the edge. No I/O.
 
 The gateways fail and recover at slightly different times. Without this check, pools would move to the last one to fail
 or the first to recover, needlessly breaking established connections.
 """
 
-from collections.abc import Collection, Mapping
-from math import inf
+from collections.abc import Collection, Iterable, Mapping
+from math import inf, sqrt
 
+from dataplane.probe.prober import ProbeState
 from dataplane.probe.window import LOSSY_FAILING_AFTER, LOSSY_UNTIL, OUTAGE_MISSES, ProbeStats, tolerance_s
-from fsm.types import PROBE_UNFIT_AFTER
+from fsm.records import GatewayObservation
+from fsm.types import PROBE_UNFIT_AFTER, Probe
 
 SIMULTANEOUS_S = 1.5
 """Gateways whose last replies are within this time and one probe interval went silent together."""
@@ -141,3 +143,75 @@ def _may_be_shared_loss(silent: ProbeStats, live: Collection[ProbeStats]) -> boo
         return False
     loss = max(silent.recent_loss, min(other.recent_loss for other in others))
     return loss >= HEAVY_LOSS and silent.missed < LOSSY_FAILING_AFTER and loss**silent.missed > CHANCE
+
+
+class SiteOutages:
+    """A `SharedOutage` for the site and one for each LAN, with the same interface."""
+
+    def __init__(self) -> None:
+        self._site = SharedOutage()
+        self._lans: dict[frozenset[str], SharedOutage] = {}
+        self.undecided = self.in_grace = frozenset[str]()
+
+    def set_lans(self, lans: Iterable[Collection[str]]) -> None:
+        """Set the gateways of each LAN. Unchanged LANs keep their history."""
+        shared = (frozenset(gateways) for gateways in lans if len(gateways) > 1)
+        self._lans = {gateways: self._lans.get(gateways) or SharedOutage() for gateways in shared}
+
+    def update(
+        self,
+        results: Mapping[str, ProbeStats],
+        interval_s: float,
+        now: float,
+        interrupted_s: Mapping[str, float],
+        congested: Collection[str],
+    ) -> float | None:
+        """See `SharedOutage.update`.
+
+        A LAN's gateways get their grace only once one of them is back. Until then a pool has nowhere to go on that LAN,
+        and one that may use another must not wait.
+        """
+        rechecks_s = [self._site.update(results, interval_s, now, interrupted_s, congested)]
+        self.undecided, self.in_grace = self._site.undecided, self._site.in_grace
+        for gateways, outage in self._lans.items():
+            own = {name: result for name, result in results.items() if name in gateways}
+            rechecks_s.append(outage.update(own, interval_s, now, interrupted_s, congested))
+            self.undecided |= outage.undecided
+            if any(result.status != "failing" for result in own.values()):
+                self.in_grace |= outage.in_grace
+        return min((at_s for at_s in rechecks_s if at_s is not None), default=None)
+
+
+LOSS_DEVIATIONS = 3.3
+"""Standard deviations by which two paths' loss counts must differ. The 13 losses of a lossy path against none do."""
+ASSUMED_LOSS = 0.25
+"""The rate assumed for a path with any loss. Full-size probes fail before a new loss rate can be measured."""
+
+
+def unproven_targets(
+    gateway: str, observed: GatewayObservation, probes: Mapping[str, ProbeState], tcp_missed: Mapping[str, int]
+) -> tuple[str, ...]:
+    """Return the other gateways that have passed none of the probes that `gateway` fails, since it began to fail them.
+
+    A TCP probe needs so many misses to fail that every other gateway's latest one was sent after the first of them.
+
+    Full-size and TCP probes are sent a second or more apart, and a loss rate takes longer still. When a fault hits
+    every tunnel, one gateway therefore fails while the others still have the good result from before.
+    """
+    large, tcp = observed.full_size == Probe.FAILING, observed.new_connections == Probe.FAILING
+    if not (observed.lossy or ((large or tcp) and observed.probe != Probe.FAILING)):
+        return ()
+    own = probes[gateway]
+
+    def does_better(name: str, other: ProbeState) -> bool:
+        if observed.lossy:  # the other probes then fail by chance
+            more, fewer = own.stats.losses, other.stats.losses
+            return more - fewer >= LOSS_DEVIATIONS * sqrt(more + fewer)
+        # Loss on both paths can make a probe fail on one of them, and pass on the other.
+        loss = max(own.stats.recent_loss, other.stats.recent_loss) if other.stats.losses else 0.0
+        if tcp and not tcp_missed[name] and loss ** tcp_missed[gateway] <= CHANCE:
+            return True
+        by_chance = other.stats.losses and max(loss, ASSUMED_LOSS) ** own.full_size_missed > CHANCE
+        return large and not by_chance and other.full_size_passed_s >= own.full_size_lost_s
+
+    return tuple(name for name, other in probes.items() if name != gateway and not does_better(name, other))

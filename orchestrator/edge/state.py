@@ -1,6 +1,6 @@
 """The edge agent's persisted state, and the kernel and BIRD configuration derived from it. No I/O."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from ipaddress import IPv4Address, ip_address
@@ -10,9 +10,10 @@ from birdctl.render import Bfd, BgpSession, EdgeConfig, edge_text
 from dataplane.host.sysctl import IPV6_FORWARDING
 from dataplane.model import Address, KernelState, Link, Route
 from dataplane.nft.rules import EdgeRules
-from fsm.fence import AcceptedCommand, FenceState
+from fsm.fence import AcceptedCommand, FenceState, spread_pools
 from fsm.health import rest
-from fsm.numbers import RulePriority
+from fsm.numbers import RulePriority, edge_marks
+from fsm.overlap import PrefixIndex, aggregate
 from fsm.records import EdgePool, Tunnel, TunnelConfig
 from fsm.records.forwarding import PortRule
 from fsm.records.public_ports import PortProof
@@ -278,3 +279,26 @@ def permanent_allowed_ips(tunnel: Tunnel) -> frozenset[str]:
     """Return the permanent AllowedIPs of a gateway's peer: its tunnel and probe addresses in each address family."""
     ends = {f"{tunnel.gateway_ipv4}/32"} | ({f"{tunnel.gateway_ipv6}/128"} if tunnel.gateway_ipv6 else set())
     return frozenset(ends | {str(prefix) for prefix in probe_prefixes(tunnel)})
+
+
+def guard_mark(config: EdgeAgentConfig, state: EdgeState) -> int:
+    """Return the leak guard's mark bit. An edge without shards makes no use of its mask."""
+    return edge_marks(config.marks.mask if spread_pools(state.fence) else 0).guard
+
+
+def kept_prefixes(state: EdgeState) -> list[str]:
+    """Return the blocks of adjacent pool prefixes that have open connections on a former owner.
+
+    Unlike the pools' own prefixes, the blocks are few, and do not change as one pool after another finishes.
+    """
+    if not state.keeping:
+        return []
+    pools = commands(state)
+    kept = PrefixIndex({prefix: {name} for name in state.keeping.keys() & pools for prefix in pools[name].prefixes})
+    blocks = aggregate({prefix for each in pools.values() if not each.deleted for prefix in each.prefixes})
+    return [block for block in blocks if kept.holders(block)]
+
+
+def probe_sources(tunnels: Iterable[Tunnel]) -> set[str]:
+    """Return the addresses from which edges probe through these tunnels."""
+    return {source for tunnel in tunnels for source, _ in probe_pairs(tunnel)}

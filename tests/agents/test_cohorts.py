@@ -5,7 +5,7 @@ from hypothesis import strategies as st
 
 from fsm import fence
 from fsm.records import EdgePool, GatewayObservation, Plan
-from orchestrator.edge.cohorts import CohortIndex
+from orchestrator.edge.failover import CohortIndex
 from orchestrator.edge.plans import due_plans
 
 GATEWAYS = ("gw-a", "gw-b", "gw-c")

@@ -6,8 +6,8 @@ from dataplane.probe.prober import ProbeState
 from fsm.records import Plan
 from orchestrator.agent.controller import Controller
 from orchestrator.edge import health, plans
-from orchestrator.edge.cohorts import CohortIndex
-from orchestrator.edge.site_outages import SiteOutages
+from orchestrator.edge.failover import CohortIndex
+from orchestrator.edge.shared_outage import SiteOutages
 from orchestrator.edge.tcp_probe import TcpProbes
 from tests.agents.edge_world import FakeProber, command, die
 from tests.agents.fakes import KEYS, MAIL

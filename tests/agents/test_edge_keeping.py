@@ -15,7 +15,7 @@ from fsm.records.finishing import FormerOwner, PoolPorts, Remaining
 from orchestrator.agent.tunnel_ends import probe_source
 from orchestrator.agent.validation import check_pool
 from orchestrator.config.sections import Marks
-from orchestrator.edge import keeper, kept_counts, kept_state
+from orchestrator.edge import keeper, kept_flows
 from orchestrator.edge.keeping import Hold, Keeping, begun_hold, following, without
 from orchestrator.edge.state import EdgeState
 from tests.agents.edge_world import EdgeWorld, command, die, serving
@@ -145,8 +145,8 @@ async def test_probes_do_not_count_and_connections_that_conntrack_has_not_seen_c
 async def test_a_count_that_a_failover_interrupts_is_no_result(world):
     async with serving(world) as agent:
         index = agent.keeper.index(())
-        assert kept_counts.count_open(index, tuple, lambda: True) is None
-        assert kept_counts.count_open(index, tuple, lambda: False) == Counter()
+        assert kept_flows.count_open(index, tuple, lambda: True) is None
+        assert kept_flows.count_open(index, tuple, lambda: False) == Counter()
 
 
 @pytest.mark.parametrize(
@@ -203,7 +203,7 @@ def test_flows_without_a_stamp_go_to_the_next_former_owner_only_if_some_of_them_
 )
 def test_the_packet_marks_fit_the_mask_and_avoid_the_leak_guards_bit(mask, expected):
     state = EdgeState("", make_tunnel_config("edge", "edge-1", WEB))
-    assert list(kept_state.packet_marks(Marks(mask=mask), state).values()) == expected
+    assert list(kept_flows.packet_marks(Marks(mask=mask), state).values()) == expected
 
 
 @pytest.mark.parametrize("ports", [PoolPorts("web"), PoolPorts(WEB[0], "sctp", 1, 1), PoolPorts(WEB[0], "tcp", 9, 8)])

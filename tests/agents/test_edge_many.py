@@ -16,10 +16,10 @@ from dataplane.netlink.events import RouteChange
 from fsm import fence
 from fsm.fence import AcceptedCommand
 from fsm.records import EdgePool, EdgePoolReport, Plan
-from orchestrator.edge import backlog, cohorts, steering
+from orchestrator.edge import backlog, failover, steering
 from orchestrator.edge import state as edge_state
 from orchestrator.edge.controller import EdgePoolController
-from orchestrator.edge.pool import PoolEntry
+from orchestrator.edge.moves import PoolEntry
 from orchestrator.edge.steering import REVOKE_TIMEOUT_S
 from tests.agents.edge_world import EdgeWorld, command, die
 from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, key_of, make_tunnel_config
@@ -179,7 +179,7 @@ def addresses(prefixes):
 @asynccontextmanager
 async def interleaved(world, monkeypatch):
     """gw-a has the even pools and gw-b the odd ones, except for one that is held on gw-a. Yields those that move."""
-    monkeypatch.setattr(cohorts, "MIN_COVER_PREFIXES", 10)
+    monkeypatch.setattr(failover, "MIN_COVER_PREFIXES", 10)
     moving, (held, *others) = dict(list(POOLS.items())[::2]), list(POOLS.items())[1::2]
     async with serving_pools(world, moving, plan=(Plan("gw-b", 4, 3),)) as agent:
         world.deliver(*commands_for(dict([held]), "gw-a", 3), *commands_for(dict(others), "gw-b", 3))

@@ -5,7 +5,7 @@ import pytest
 from dataplane.probe.prober import ProbeState
 from dataplane.probe.window import ProbeStats
 from fsm.records import GatewayObservation
-from orchestrator.edge.proof import unproven_targets
+from orchestrator.edge.shared_outage import unproven_targets
 
 
 def path(losses=0, recent_loss=0.0, **fields):

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from birdctl.errors import BirdUnreachable
-from orchestrator.edge.route_poller import POLL_S, RoutePoller
+from orchestrator.edge.announcements import POLL_S, RoutePoller
 from tests.agents.fakes import FakeMonitor
 from tests.contract.store.clocks import VirtualClock
 

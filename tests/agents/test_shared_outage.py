@@ -3,8 +3,7 @@
 import pytest
 
 from dataplane.probe.window import ProbeStats
-from orchestrator.edge.shared_outage import MAX_GRACE_S, SharedOutage
-from orchestrator.edge.site_outages import SiteOutages
+from orchestrator.edge.shared_outage import MAX_GRACE_S, SharedOutage, SiteOutages
 
 INTERVAL = 0.05
 

@@ -18,7 +18,7 @@ from orchestrator.agent.controller import Controller
 from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.daemons import agents, edge_agent, node_agent, orchestrator, replica
 from orchestrator.edge import controller as edge
-from orchestrator.edge import health, kept_counts, lines, tcp_probe
+from orchestrator.edge import health, kept_flows, lines, tcp_probe
 from orchestrator.edge.controller import EdgePoolController
 from orchestrator.egress import controller as node_egress
 from orchestrator.gateway import client_evidence, forwards, reply_guard, service_checks
@@ -194,7 +194,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (liveness, "open_test"): lambda: lambda _flow: True,
     (liveness, "all_flows"): clients.all_flows,
     (liveness, "clear_marks"): clients.clear_marks,
-    (kept_counts, "query"): SimpleNamespace(delete=lambda _flows: None),
+    (kept_flows, "query"): SimpleNamespace(delete=lambda _flows: None),
     (client_evidence, "clients"): SimpleNamespace(read=lambda *_: {}),
     (service_checks, "ForwardProbe"): inputs.SimForwardProbe,
     (reply_guard, "default_source"): lambda _version: None,  # it would ask the real kernel

@@ -25,15 +25,15 @@ from fsm.records import Plan, PoolSpec
 from fsm.records.finishing import Remaining
 from fsm.types import PoolState
 from orchestrator.agent import store_session
-from orchestrator.edge import bgp_sessions, fallback, health, kept_state, reconciler, shared_outage
+from orchestrator.edge import bgp_sessions, fallback, health, kept_flows, reconciler, shared_outage
 from orchestrator.edge.bgp_sessions import BgpSessions
 from orchestrator.edge.commands import CommandQueue
 from orchestrator.edge.controller import EdgePoolController
 from orchestrator.edge.failover import FailoverExecutor
 from orchestrator.edge.keeper import FlowKeeper
 from orchestrator.edge.moves import PoolMover
+from orchestrator.edge.shared_outage import SiteOutages
 from orchestrator.edge.shared_prefixes import SharedPrefixes
-from orchestrator.edge.site_outages import SiteOutages
 from orchestrator.edge.state import EdgeState
 from orchestrator.edge.steering import Steering
 from orchestrator.egress import recovery
@@ -438,7 +438,7 @@ PLANTED: dict[str, Planted] = {
     "a former owner stays one when it has the pool again": _in_a_move(
         _returns(finishing, "routed_gateway"), "S1", Step("drain", 4.0)
     ),
-    "a former owner is not fenced": _in_a_move(_wrapped(kept_state, "Stay", _unfenced), "S1"),
+    "a former owner is not fenced": _in_a_move(_wrapped(kept_flows, "Stay", _unfenced), "S1"),
     "only the leader ends a former owner": _in_a_move(
         _returns(FlowKeeper, "_end"), "S1", Step("lose_the_leader_beyond_the_limit", 2.0)
     ),

@@ -19,7 +19,7 @@ from orchestrator.agent.validation import valid_parts
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.edge import state as edge_state
-from orchestrator.edge.state_views import guard_mark
+from orchestrator.edge.state import guard_mark
 from orchestrator.gateway import state as node_state
 from orchestrator.gateway.marks import with_mask
 

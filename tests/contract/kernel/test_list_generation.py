@@ -13,7 +13,7 @@ from dataplane.nft.tunnel_match import tunnel_match
 from fsm.numbers import DeviceGroup
 from fsm.records.forwarding import PortMapping
 from orchestrator.agent.problems import Problems
-from orchestrator.edge.list_generation import ListGeneration
+from orchestrator.edge.address_lists import ListGeneration
 from tests.contract.kernel.router import tcp, udp
 from tests.contract.kernel.test_allow_list_packets import at, edge
 
