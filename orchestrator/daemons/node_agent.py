@@ -91,8 +91,7 @@ from orchestrator.gateway.outbound import OutboundSources
 from orchestrator.gateway.outside_probes import OutsideProbes
 from orchestrator.gateway.own_traffic import GatewayTraffic
 from orchestrator.gateway.pod_outbound import GatewayPods
-from orchestrator.gateway.redirected_replies import RedirectedReplies
-from orchestrator.gateway.replacement import ProxyReplacement
+from orchestrator.gateway.replacement import ProxyReplacement, RedirectedReplies
 from orchestrator.gateway.reply_guard import ReplyGuard
 from orchestrator.gateway.resets import LostConnections
 from orchestrator.gateway.return_routes import ReturnRoutes

@@ -15,7 +15,7 @@ from dataplane.netlink.netlink import Netlink
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig, DaemonConfig
 from orchestrator.doctor.finding import Finding, fail, ok, warn
-from orchestrator.gateway import lan_address
+from orchestrator.gateway import lan_tracker
 from orchestrator.gateway.state import NODE_STATE, NodeState
 from orchestrator.process.clock import wall_ms
 from orchestrator.process.host_warnings import HostMonitor
@@ -169,7 +169,9 @@ async def check_gateway(config: NodeAgentConfig) -> list[Finding]:
         actual = await netlink.read(())
     finally:
         await netlink.close()
-    current = lan_address.find(config.lan, actual, lan_address.LanAddress(address, _last_lan_device(config)))
+    current = lan_tracker.find_lan_address(
+        config.lan, actual, lan_tracker.LanAddress(address, _last_lan_device(config))
+    )
     if current is not None and current.address == address:
         findings = [ok("lan", f"{address} is configured")]
     elif current is not None:

@@ -37,12 +37,10 @@ from orchestrator.gateway.announcer import Announcer
 from orchestrator.gateway.application_checks import KnownProtocols
 from orchestrator.gateway.backend_choice import with_backend_in_use
 from orchestrator.gateway.check_backoff import RateLimits
-from orchestrator.gateway.client_evidence import ClientEvidence
-from orchestrator.gateway.closed_ports import ClientErrors
+from orchestrator.gateway.client_evidence import ClientErrors, ClientEvidence
 from orchestrator.gateway.cni import CniAdapter
 from orchestrator.gateway.host_checks import HostChecks
-from orchestrator.gateway.lan_address import refuse_lan_hosts
-from orchestrator.gateway.lan_tracker import LanTracker
+from orchestrator.gateway.lan_tracker import LanTracker, refuse_lan_hosts
 from orchestrator.gateway.orphans import OrphanDetector
 from orchestrator.gateway.reporting import PoolReports, node_report
 from orchestrator.gateway.self_fencing import SelfFencing

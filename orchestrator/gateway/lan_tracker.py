@@ -1,16 +1,19 @@
-"""Follows a gateway's address and interface on its LAN, which DHCP may change, and probes its neighbours there."""
+"""Follows a gateway's LAN address, which DHCP may change, keeps pools off it, and probes its neighbours there."""
 
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
-from ipaddress import ip_interface
+from ipaddress import ip_address, ip_interface
+from typing import NamedTuple
 
 from dataplane.errors import DataplaneError
 from dataplane.model import KernelState
 from dataplane.probe.lan import LanProbe
+from fsm.overlap import intersects, span
+from fsm.records import NodePool
 from orchestrator.agent.persistence import PersistedState
 from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.config.node_agent import Lan
-from orchestrator.gateway import lan_address
 from orchestrator.gateway.state import NodeState
 
 
@@ -26,7 +29,7 @@ class LanTracker:
         self.probe = probe
         self.address = config.address
         """This host's address on its LAN, or the last one. It differs from `lan.address` if that has been replaced."""
-        self.last_found = lan_address.LanAddress(config.address, persisted.state.lan_device)
+        self.last_found = LanAddress(config.address, persisted.state.lan_device)
         """The address that the host last had, with its interface. `follow` adopts it."""
         self.interface_addresses: tuple[str, ...] = ()
         """The addresses of the LAN interface, the configured one first, without single ones such as floating ones."""
@@ -46,7 +49,7 @@ class LanTracker:
         self._locate(host)
 
     def _locate(self, host: KernelState) -> None:
-        found = lan_address.find(self._config, host, self.last_found)
+        found = find_lan_address(self._config, host, self.last_found)
         self.last_found = found or self.last_found
         self._found_device = found.device if found else None
         cidrs = sorted(each.cidr for each in host.addresses if each.device == self._found_device)
@@ -93,3 +96,36 @@ class LanTracker:
         """Return the probed LAN addresses if none of them answers."""
         is_silent = self.probe.has_result() and not self.probe.reached()
         return tuple(sorted(self.targets())) if is_silent else ()
+
+
+class LanAddress(NamedTuple):
+    """An address of this host, and its interface."""
+
+    address: str
+    device: str
+
+
+def find_lan_address(lan: Lan, host: KernelState, last: LanAddress) -> LanAddress | None:
+    """Return `lan.address` if the host has it, or else its successor; None if there is neither.
+
+    The successor is an address in the same subnet, or else on the interface that last had one (`last`). Host prefixes,
+    such as session addresses, and the link-local addresses of a failed DHCP request never succeed it.
+    """
+    configured, device = ip_address(lan.address), lan.interface or last.device
+    ranked, ours = [], {link.name for link in host.links if link.ours}
+    for each in (address for address in host.addresses if address.device not in ours):
+        own = ip_interface(each.cidr)
+        if own.ip == configured:
+            return LanAddress(lan.address, each.device)
+        usable = own.version == configured.version and own.network.num_addresses > 1 and not own.ip.is_link_local
+        same_subnet = configured in own.network and lan.interface in (None, each.device)
+        if usable and (same_subnet or each.device == device):
+            ranked.append((str(own.ip) != last.address, not same_subnet, LanAddress(str(own.ip), each.device)))
+    return min(ranked)[-1] if ranked else None
+
+
+def refuse_lan_hosts(pool: NodePool, addresses: Iterable[str]) -> None:
+    """Raise ValueError if the pool contains one of these LAN addresses, whose packets would be sent to the edge."""
+    for address in addresses:
+        if any(intersects(span(address), span(prefix)) for prefix in pool.prefixes):
+            raise ValueError(f"the pool contains {address}, which is in use on the gateway's LAN: change its addresses")

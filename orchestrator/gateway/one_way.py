@@ -1,6 +1,6 @@
 """Moves a tunnel to a new source port if it receives the edge's packets but its own do not arrive.
 
-A dead NAT entry can do that, as after a router's change to another uplink. `tunnel_reset` sees no silence then.
+A dead NAT entry can do that, as after a router's change to another uplink. `TunnelResetter` sees no silence then.
 """
 
 import asyncio

@@ -5,8 +5,9 @@ A missing route is a fault, not a failed health check: no other gateway would do
 """
 
 import asyncio
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from enum import IntEnum
 from ipaddress import ip_network
 from itertools import islice, takewhile
 from math import inf
@@ -16,12 +17,21 @@ from dataplane.nft.return_routes import check_alias, hiding_rules, return_route_
 from dataplane.nft.rules import joined
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.probe.return_route import RouteResult, check_route
-from dataplane.routed_hosts import VerdictChannel, route_id
+from dataplane.routed_hosts import VerdictChannel, route_id, send_notice
+from fsm.hold_down import HoldDown
 from fsm.problems import FaultKind, WarningKind
-from fsm.records import PathFault, TunnelConfig
-from fsm.records.forwarding import CHECK_INTERVAL_S, HOST, NO_CHECK, Forward
+from fsm.records import NodePool, PathFault, TunnelConfig
+from fsm.records.forwarding import CHECK_INTERVAL_S, HOST, NO_CHECK, Forward, to_each_target
 from fsm.records.host import HostWarning
-from fsm.records.return_routes import INTERVAL_S, ReturnRoute, direct_forwards, is_next_hop_only, return_routes
+from fsm.records.return_routes import (
+    INTERVAL_S,
+    PortNotice,
+    ReturnRoute,
+    direct_forwards,
+    is_next_hop_only,
+    next_hop,
+    return_routes,
+)
 from fsm.records.two_way import ScriptCheck
 from fsm.targets import Target, permits
 from fsm.text import name_list
@@ -32,10 +42,92 @@ from orchestrator.gateway.backend_choice import idle_forwards
 from orchestrator.gateway.check_backoff import WINDOW_S
 from orchestrator.gateway.controller import GatewayPoolController
 from orchestrator.gateway.hosted_services import hosted_routes
-from orchestrator.gateway.port_notices import PortNotices
-from orchestrator.gateway.route_verdicts import Verdict, Verdicts, route_name
 from orchestrator.gateway.session_addresses import SessionAddresses
+from orchestrator.gateway.state import NodeState
 from orchestrator.tasks.periodic import Periodic
+
+
+class Verdict(IntEnum):
+    """The numbers are wire format."""
+
+    CLOSED = 1
+    HIDING = 2
+    """The port was masqueraded before, and stays so until its route is proven."""
+    UNPROVABLE = 3
+    """The port is open, although its host ignores the ping that would prove its route."""
+    PROVEN = 4
+    LOST = 5
+    """The port is closed although it has worked, which makes that an outage."""
+
+
+def route_name(route: ReturnRoute) -> str:
+    """Name a route by what its host's rules depend on."""
+    forward = route.forward
+    return f"{forward.target}/{forward.protocol} via {route.next_hop}" if forward else ""
+
+
+def hiding_forwards(state: NodeState) -> set[Forward]:
+    """Return the forwards without masquerading whose clients are masqueraded for now."""
+    if not state.hiding_routes:
+        return set()
+    return {
+        each
+        for pool in state.pools.values()
+        for each in to_each_target(pool.forwards)
+        if route_name(ReturnRoute(each.to, next_hop(pool.floating_addresses, each.to), each)) in state.hiding_routes
+    }
+
+
+class Verdicts:
+    """Decides whether a port that keeps its clients' addresses takes new clients. No I/O.
+
+    The verdict on each route, by `route_name`.
+
+    A host without the route would answer from the home address. Only the holder of the session address can check the
+    route, so the other gateways follow its verdict.
+    """
+
+    def __init__(self) -> None:
+        self.by_name: dict[str, Verdict] = {}
+        self._masqueraded: set[str] | None = None
+        """The `_service` of each masqueraded forward as of the last update; None before the first."""
+
+    def __getitem__(self, route: ReturnRoute) -> Verdict:
+        return self.by_name.get(route_name(route), Verdict.PROVEN)
+
+    def update(self, routes: Collection[ReturnRoute], state: NodeState) -> None:
+        """Follow the routes that the pools need now. The first call takes the verdicts from the saved `state`."""
+        services = {route_name(route): _service(route.forward) for route in routes if route.forward}
+        if self._masqueraded is None:
+            known = dict.fromkeys(services, Verdict.PROVEN) | dict.fromkeys(state.unproven_routes, Verdict.CLOSED)
+            known |= dict.fromkeys(set(state.hiding_routes) & set(state.unproven_routes), Verdict.HIDING)
+            known |= dict.fromkeys(set(state.lost_routes) & set(state.unproven_routes), Verdict.LOST)
+        else:
+            known = {name: Verdict.HIDING for name, each in services.items() if each in self._masqueraded}
+            known |= self.by_name
+        self.by_name = {name: known.get(name, Verdict.CLOSED) for name in services}
+        forwards = (each for pool in state.pools.values() for each in to_each_target(pool.forwards))
+        self._masqueraded = {_service(each) for each in forwards if each.masquerade}
+
+    def record(self, verdicts: Mapping[str, Verdict]) -> bool:
+        """Take the verdicts on routes that are still needed, and return whether one has changed."""
+        changed = {name: each for name, each in verdicts.items() if self.by_name.get(name, each) is not each}
+        self.by_name |= changed
+        return bool(changed)
+
+    def saved_in(self, state: NodeState) -> NodeState:
+        """Return `state` with the verdicts; the same object if it has them already."""
+        unproven = tuple(sorted(name for name, each in self.by_name.items() if each is not Verdict.PROVEN))
+        hiding = tuple(name for name in unproven if self.by_name[name] is Verdict.HIDING)
+        lost = tuple(name for name in unproven if self.by_name[name] is Verdict.LOST)
+        if (unproven, hiding, lost) == (state.unproven_routes, state.hiding_routes, state.lost_routes):
+            return state
+        return replace(state, unproven_routes=unproven, hiding_routes=hiding, lost_routes=lost)
+
+
+def _service(forward: Forward) -> str:
+    return f"{forward.target}/{forward.protocol}"
+
 
 MAX_DETAILED, MAX_PREFIXES = 3, 64
 LEARNING_S = 6.0
@@ -345,3 +437,68 @@ def _fault(
     else:
         detail = f"the replies of {subject} {'do' if certain else 'may'} not reach clients: {reason}"
     return FaultKind.RETURN_ROUTE.report(detail, prefixes, certain=certain, fix=fix, subject=subject)
+
+
+MAX_WITHDRAWN = 64
+WITHDRAWN_FOR_S = 7 * 24 * 3600.0
+"""The host may be switched off while its port is removed."""
+_EAGER_FOR_S = _SLOW_INTERVAL_S = 60.0
+"""A withdrawal goes with every round of notices at first, and then rarely."""
+
+
+class PortNotices:
+    """Tells LAN hosts which of their ports reply via which session address, so that they need their step only once.
+
+    The holder of a session address names its ports. Every gateway withdraws, since a removed pool has no holder.
+    """
+
+    def __init__(self, gateway: GatewayPoolController, allowed_targets: tuple[Target, ...]) -> None:
+        self._gateway, self._targets = gateway, allowed_targets
+        self._pools: Mapping[str, NodePool] | None = None
+        self._named: set[PortNotice] = set()
+        self._withdrawn = HoldDown[PortNotice]()
+        self._all_withdrawn_s = -inf
+
+    @property
+    def is_needed(self) -> bool:
+        return bool(self._named or self._withdrawn)
+
+    def update(self) -> bool:
+        """Follow the gateway's pools, and return whether the notices have changed."""
+        state = self._gateway.state
+        if state.pools is self._pools:
+            return False
+        self._pools, before = state.pools, self._named
+        self._named = {
+            PortNotice.of(route.forward, route.next_hop)
+            for pool in state.pools.values()
+            for route in return_routes(pool.forwards, (), pool.floating_addresses)
+            if route.forward and (not self._targets or permits(self._targets, route.forward, local=False))
+        }
+        self._save([each for each in (*state.withdrawn_ports, *sorted(before)) if each not in self._named])
+        return self._named != before
+
+    def _save(self, withdrawn: list[PortNotice]) -> None:
+        kept = tuple(dict.fromkeys(withdrawn))[-MAX_WITHDRAWN:]
+        self._withdrawn.track(kept, self._gateway.runtime.clock.now())
+        if kept != self._gateway.state.withdrawn_ports:
+            self._gateway.persisted.save_async(replace(self._gateway.state, withdrawn_ports=kept))
+
+    def send(self, held: set[str]) -> None:
+        """Send a round of notices. `held` are this gateway's session addresses."""
+        for each in self._named:
+            if each.next_hop in held:
+                send_notice(each, withdrawn=False)
+        # A gateway that has been removed from its site has lost its pools too, but the others still serve them.
+        if not self._withdrawn or not self._gateway.state.base.tunnels:
+            return
+        now_s = self._gateway.runtime.clock.now()
+        expired = self._withdrawn.lasted(WITHDRAWN_FOR_S, now_s)
+        self._save([each for each in self._withdrawn if each not in expired])
+        due = set(self._withdrawn)
+        if now_s - self._all_withdrawn_s < _SLOW_INTERVAL_S:
+            due.difference_update(self._withdrawn.lasted(_EAGER_FOR_S, now_s))
+        else:
+            self._all_withdrawn_s = now_s
+        for each in due:
+            send_notice(each, withdrawn=True)

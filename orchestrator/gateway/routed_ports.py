@@ -4,39 +4,48 @@ UDP leaves from the public port. The rest is dropped, also for a while after the
 
 A UDP service on the gateway itself is treated alike, but only with `masquerade: false`: its port loses the home line,
 which an NTP server or a VPN peer on a standby may need.
+
+Policy rules keep what a service sends from an exposed port off the home line. They need neither conntrack nor nftables.
+The edge discards a packet that enters the tunnel untranslated.
 """
 
 import asyncio
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from ipaddress import ip_network
 from itertools import islice
 from math import inf
 
 from dataplane.conntrack.two_way import Translations, sweep_clients, sweep_gateway
 from dataplane.conntrack.wire import Connection
 from dataplane.host.sockets import default_source, ephemeral_ports
-from dataplane.model import KernelState, Route
+from dataplane.model import OUTBOUND_RULES, TABLE_MAIN, UNMATCHABLE_PORT, KernelState, Route, Rule, canonical
+from dataplane.nft.pod_outbound import NOT_ROUTED
+from dataplane.nft.return_routes import check_alias, return_route_rules
 from dataplane.nft.rules import MarkedTunnel, joined
 from dataplane.nft.two_way import edge_choice_rules, error_rules, gateway_rules
+from dataplane.probe.responder import ProbeNamespace
+from dataplane.probe.return_route import RouteResult, check_route
 from fsm.hold_down import HoldDown
 from fsm.numbers import RouteTable
+from fsm.problems import FaultKind
 from fsm.records import NodePool, PathFault
 from fsm.records.forwarding import NO_CHECK, Forward
+from fsm.records.outbound import INTERNAL_NETWORKS
 from fsm.records.return_routes import direct_forwards, next_hop
 from fsm.records.two_way import RoutedPort, ScriptCheck, covers, host_ports, is_routed_by_port, without
 from fsm.targets import Target, permits
 from orchestrator.agent.controller import Controller, DesiredState
 from orchestrator.agent.rules.requests import all_or_nothing
+from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.gateway import marks
 from orchestrator.gateway.controller import GatewayPoolController
 from orchestrator.gateway.hosted_services import hosted_routes
 from orchestrator.gateway.outbound import SWEEP_INTERVAL_S
-from orchestrator.gateway.port_rules import local_port_rules, port_rules
-from orchestrator.gateway.return_routes import MAX_DETAILED
-from orchestrator.gateway.route_verdicts import hiding_forwards
-from orchestrator.gateway.script_checks import ScriptChecks
+from orchestrator.gateway.return_routes import MAX_DETAILED, MAX_PREFIXES, hiding_forwards
 from orchestrator.gateway.session_addresses import SessionAddresses
+from orchestrator.gateway.source_rules import MIN_SERVICE_PREFIX_LENGTH
 from orchestrator.gateway.state import default_tunnel, device_name
 
 CLOSED_FOR_S = 300.0
@@ -239,3 +248,139 @@ class RoutedPorts(Controller):
 
     async def close(self) -> None:
         await self._scripts.close()
+
+
+_PROBE = ProbeNamespace()
+_FIRST_ALIAS = 16384
+"""The checks of the return routes take the lower ones."""
+_CURRENT_INTERVAL_S = 10
+
+
+class ScriptChecks:
+    """Finds the routed hosts whose script does not route all that a UDP port sends.
+
+    Pings each host as a client would reach it, while this gateway holds the port's session address.
+    """
+
+    def __init__(self, runtime: AgentRuntime) -> None:
+        self._runtime = runtime
+        self._checks: Mapping[RoutedPort, ScriptCheck] = {}
+        self._tasks: dict[tuple[RoutedPort, ScriptCheck, str], asyncio.Task[None]] = {}
+        self._outdated: dict[RoutedPort, bool] = {}
+
+    def configure(self, checks: Mapping[RoutedPort, ScriptCheck]) -> None:
+        self._checks = checks
+        self._outdated = {port: result for port, result in self._outdated.items() if port in checks}
+
+    def rules(self) -> str | None:
+        return return_route_rules((), list(self._checks.values()), _PROBE.host_device, _FIRST_ALIAS)
+
+    def is_outdated(self, port: RoutedPort) -> bool:
+        return self._outdated.get(port, False)
+
+    def is_pending(self, port: RoutedPort) -> bool:
+        return port in self._checks and port not in self._outdated
+
+    def run(self, held: Collection[str]) -> None:
+        """Start and stop the checks, once their rules are installed. `held` are this gateway's session addresses."""
+        numbered = enumerate(self._checks.items(), _FIRST_ALIAS)
+        due = {(port, check, check_alias(check, index)) for index, (port, check) in numbered if port.next_hop in held}
+        for key in self._tasks.keys() - due:
+            self._tasks.pop(key).cancel()
+        self._outdated = {port: result for port, result in self._outdated.items() if port.next_hop in held}
+        for key in due - self._tasks.keys():
+            self._tasks[key] = asyncio.create_task(self._repeat(*key), name=f"script of {key[1].host}")
+
+    async def _repeat(self, port: RoutedPort, check: ScriptCheck, alias: str) -> None:
+        while True:
+            result = await check_route(check, alias, _PROBE.name)
+            is_outdated = result is (RouteResult.PRESENT if check.inverted else RouteResult.MISSING)
+            before = self._outdated.get(port)
+            if before is None or (result is not RouteResult.SILENT and is_outdated != before):
+                self._outdated[port] = is_outdated
+                self._runtime.log("script checked", port=port.forward.target, outdated=is_outdated)
+                self._runtime.wake.set()
+            pause_s = 0 if self.is_outdated(port) else _CURRENT_INTERVAL_S
+            await self._runtime.clock.sleep(max(port.forward.check_interval_s, pause_s))
+
+    def faults(self) -> Iterator[PathFault]:
+        """Yield one fault for each host."""
+        outdated = [port.forward for port in self._checks if self.is_outdated(port)]
+        for host in dict.fromkeys(each.to for each in outdated):
+            forwards = [each for each in outdated if each.to == host]
+            prefixes = tuple(dict.fromkeys(str(ip_network(each.address)) for each in forwards))
+            detail = (
+                f"the script on {host} is outdated: what {forwards[0].target}/udp sends first "
+                "does not leave from its public port"
+            )
+            fix = f"run on {host} the script that 'bgplb expose routes {host}' prints"
+            yield FaultKind.OUTDATED_SCRIPT.report(detail, prefixes[:MAX_PREFIXES], fix=fix, subject=host)
+
+    async def close(self) -> None:
+        for task in self._tasks.values():
+            task.cancel()
+        await asyncio.gather(*self._tasks.values(), return_exceptions=True)
+
+
+_EXEMPT, _TUNNEL, _BLOCK, _END = OUTBOUND_RULES
+_ALL_PORTS = range(1, UNMATCHABLE_PORT)
+
+
+def port_rules(forwards: Collection[Forward], lan: str, table: int) -> Iterator[Rule]:
+    """Yield the rules for hosts that are not outbound sources. `table` leads into a tunnel, or is 0.
+
+        10100  to INTERNAL iif LAN goto 10103
+        10100  from HOST iif LAN lookup main suppress_prefixlength 7
+        10100  from HOST iif LAN ipproto udp sport OTHER_PORTS goto 10103
+        10101  from HOST iif LAN ipproto udp lookup RETURN_TABLE
+        10101  from HOST iif LAN ipproto tcp sport PORTS lookup RETURN_TABLE
+        10102  the same two with blackhole
+        10103  nop
+
+    For UDP they list the other ports, because no port range matches a fragment or port 65535.
+    """
+    for host in {each.to for each in forwards}:
+        family = canonical(host)[1]
+        for prefix in INTERNAL_NETWORKS:
+            if canonical(prefix)[1] == family:
+                yield Rule(family, _EXEMPT, 0, to=prefix, iif=lan, goto=_END)
+        yield Rule(family, _END, 0)
+        from_host = Rule(family, _EXEMPT, 0, source=host, iif=lan)
+        yield replace(from_host, table=TABLE_MAIN, min_prefix_length=MIN_SERVICE_PREFIX_LENGTH)
+        tcp = [host_ports(each) for each in forwards if (each.to, each.protocol) == (host, "tcp")]
+        diverted = [replace(from_host, tcp=True, source_ports=run) for run in _merged(tcp)]
+        if udp := [host_ports(each) for each in forwards if (each.to, each.protocol) == (host, "udp")]:
+            diverted.append(replace(from_host, udp=True))
+            for run in without(_ALL_PORTS, udp):
+                yield replace(from_host, udp=True, source_ports=(run[0], run[-1]), goto=_END)
+        for rule in diverted:
+            if table:  # also for TCP: `rp_filter` looks up this route for the clients' packets
+                yield replace(rule, priority=_TUNNEL, table=table)
+            yield replace(rule, priority=_BLOCK, blackhole=True)
+
+
+def local_port_rules(forwards: Collection[Forward]) -> Iterator[Rule]:
+    """Yield the rules for UDP services on the gateway itself.
+
+    A service on the gateway itself is routed before it has a source address or fragments:
+
+        10100  to INTERNAL iif lo ipproto udp goto 10103
+        10100  iif lo ipproto udp sport PORTS lookup main suppress_prefixlength 7
+        10101  iif lo ipproto udp sport PORTS lookup GATEWAY_SERVICES
+        10102  the same with blackhole, since the tunnels lose IPv6 with the last such pool
+    """
+    for family in {canonical(each.to)[1] for each in forwards}:
+        own = Rule(family, _EXEMPT, 0, iif="lo", udp=True)
+        for prefix in (*INTERNAL_NETWORKS, *NOT_ROUTED):
+            if canonical(prefix)[1] == family:
+                yield replace(own, to=prefix, goto=_END)
+        yield Rule(family, _END, 0)
+        for run in _merged(host_ports(each) for each in forwards if canonical(each.to)[1] == family):
+            yield replace(own, source_ports=run, table=TABLE_MAIN, min_prefix_length=MIN_SERVICE_PREFIX_LENGTH)
+            yield replace(own, source_ports=run, table=RouteTable.GATEWAY_SERVICES, priority=_TUNNEL)
+            yield replace(own, source_ports=run, blackhole=True, priority=_BLOCK)
+
+
+def _merged(ranges: Iterable[range]) -> list[tuple[int, int]]:
+    """Return the first and last port of each run that a rule can match."""
+    return [(run[0], run[-1]) for run in without(_ALL_PORTS, without(_ALL_PORTS, ranges))]

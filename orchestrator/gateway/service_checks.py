@@ -20,8 +20,7 @@ from fsm.records.reports import PLAIN, CheckBasis
 from fsm.types import Probe
 from orchestrator.gateway.application_checks import ApplicationChecks, KnownProtocols
 from orchestrator.gateway.check_backoff import MAX_TRIAL_INTERVAL_S, WINDOW_S, Backoff, RateLimits
-from orchestrator.gateway.client_evidence import ClientEvidence
-from orchestrator.gateway.closed_ports import ClientErrors
+from orchestrator.gateway.client_evidence import ClientErrors, ClientEvidence
 
 CONSECUTIVE_RESULTS = 3
 """Equal results that make a check passing or failing; in between it is doubtful.

@@ -35,8 +35,7 @@ from orchestrator.agent.validation import check_pool
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.gateway.controller import GatewayPoolController
 from orchestrator.gateway.session_audit import SessionAudit, warning
-from orchestrator.gateway.session_claim import HOLD_DOWN_S, Claim
-from orchestrator.gateway.session_conflicts import AddressConflicts
+from orchestrator.gateway.session_claim import HOLD_DOWN_S, AddressConflicts, Claim
 from orchestrator.gateway.state import device_name
 from orchestrator.store.port import Change
 from orchestrator.store.schema.records import decode

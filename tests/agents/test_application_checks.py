@@ -17,8 +17,7 @@ from fsm.records import EdgeGatewaySpec, HealthCheck, NodePool, NodePoolReport
 from fsm.records.forwarding import Forward, digest
 from fsm.records.lans import Lan
 from orchestrator.gateway import backends as gateway_backends
-from orchestrator.gateway.application_checks import KnownProtocols
-from orchestrator.gateway.application_state import DAY_S, REFUSED_PAUSE_S, ApplicationState
+from orchestrator.gateway.application_checks import DAY_S, REFUSED_PAUSE_S, ApplicationState, KnownProtocols
 from orchestrator.gateway.client_evidence import ClientEvidence, Unanswered
 from orchestrator.gateway.service_checks import CheckContext, ForwardCheck, ServiceChecks
 from orchestrator.gateway.state import NodeState

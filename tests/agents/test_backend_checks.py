@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dataplane.nft.clients import Activity
-from orchestrator.gateway.backend_checks import _AliasEvidence
+from orchestrator.gateway.backends import _AliasEvidence
 from orchestrator.gateway.client_evidence import ClientEvidence
 from tests.cli.fakes import InstantClock
 

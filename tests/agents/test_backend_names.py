@@ -13,10 +13,9 @@ from dataplane.probe.service import CheckResult
 from fsm.records.backends import BackendReport, NameAnswer, NameProblem
 from fsm.records.forwarding import NO_CHECK, Forward, digest
 from orchestrator.agent.validation import check_pool
-from orchestrator.gateway import backend_names, name_tracker
-from orchestrator.gateway.backend_names import BackendNames
+from orchestrator.gateway import backend_names
+from orchestrator.gateway.backend_names import NEW_FOR_S, REPORT_AFTER_S, BackendNames, NameTracker
 from orchestrator.gateway.forwards import PortForwards
-from orchestrator.gateway.name_tracker import NEW_FOR_S, REPORT_AFTER_S, NameTracker
 from orchestrator.gateway.service_checks import ServiceChecks
 from tests.agents.flow_table import flow, flow_table
 from tests.agents.node_world import NodeWorld, gateway, node_pool
@@ -37,7 +36,7 @@ def dns(monkeypatch):
     for module, name, seconds in (
         (backend_names, "TICK_S", 0.005),
         (backend_names, "OVERDUE_S", 0.5),
-        (name_tracker, "REPORT_AFTER_S", 0),
+        (backend_names, "REPORT_AFTER_S", 0),
     ):
         monkeypatch.setattr(module, name, seconds)
     with private_dns() as dns:

@@ -18,8 +18,7 @@ from fsm.records import HealthCheck, NodePool, NodePoolReport
 from fsm.records.forwarding import Forward, digest
 from orchestrator.gateway import return_routes, service_checks
 from orchestrator.gateway.check_backoff import RateLimits
-from orchestrator.gateway.client_evidence import ClientEvidence, Unanswered
-from orchestrator.gateway.closed_ports import ClientErrors
+from orchestrator.gateway.client_evidence import ClientErrors, ClientEvidence, Unanswered
 from orchestrator.gateway.service_checks import CheckContext, ForwardCheck, ServiceChecks
 from orchestrator.gateway.state import NodeState
 from tests.contract.store.clocks import VirtualClock

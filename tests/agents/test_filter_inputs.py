@@ -22,8 +22,8 @@ from orchestrator.edge import state as edge_state
 from orchestrator.edge.closed import ClosedPrefixes
 from orchestrator.edge.tunnel_filter import EdgeTunnelFilter
 from orchestrator.gateway import state as node_state
-from orchestrator.gateway.backend_checks import ALIASES
-from orchestrator.gateway.name_guards import AddressGuard, target_refusal
+from orchestrator.gateway.backend_names import AddressGuard, target_refusal
+from orchestrator.gateway.backends import ALIASES
 from orchestrator.gateway.tunnel_filter import GatewayTunnelFilter
 from tests.agents.edge_world import EdgeWorld
 from tests.agents.fakes import make_tunnel_config

@@ -8,7 +8,7 @@ from dataplane.conntrack import wire
 from dataplane.conntrack.two_way import sweep_clients
 from fsm.records.forwarding import NO_CHECK, Forward
 from fsm.records.reports import PLAIN
-from orchestrator.gateway.backend_checks import BackendChecks
+from orchestrator.gateway.backends import BackendChecks
 from orchestrator.gateway.forwards import PortForwards
 from tests.agents.flow_table import flow, flow_table
 from tests.agents.node_world import NodeWorld, gateway, node_pool

@@ -11,8 +11,8 @@ from dataplane.model import Link
 from dataplane.probe.pods import PodProbe
 from fsm.records.cluster import ClusterReport, PodTarget
 from orchestrator.gateway import marks
-from orchestrator.gateway.autodetection import mtu_faults
 from orchestrator.gateway.cluster import ClusterChecks
+from orchestrator.gateway.cni import pod_mtu_faults
 from orchestrator.monitor.path import layout
 from tests.agents.fakes import make_tunnel_config
 from tests.agents.node_world import NodeWorld, gateway
@@ -149,5 +149,5 @@ async def test_beside_cilium_only_routes_have_the_tunnel_mtu_also_before_it_star
 )
 def test_a_pod_mtu_that_only_the_tunnel_explains_is_a_fault(mtus: dict[str, int], setting: str | None) -> None:
     links = [Link(name, "", mtu) for name, mtu in (mtus | {"eth0": 1500}).items()]
-    found = mtu_faults([*links, Link("bgplb-e0", "wireguard", 1280, "bgplb:edge-1")], 1280)
+    found = pod_mtu_faults([*links, Link("bgplb-e0", "wireguard", 1280, "bgplb:edge-1")], 1280)
     assert [str(setting) in fault.detail for fault in found] == ([True] if setting else [])

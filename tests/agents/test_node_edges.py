@@ -13,7 +13,6 @@ import pytest
 from orchestrator.agent import runtime
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.edge import state as edge_state
-from orchestrator.gateway import tunnel_reset
 from orchestrator.gateway import tunnels as node_tunnels
 from orchestrator.gateway.state import limit_to_marks
 from tests.agents.fakes import EDGES, key_of, make_tunnel_config
@@ -29,7 +28,7 @@ DEVICES = {"bgplb-e0": key_of("edge-1"), "bgplb-e1": key_of("edge-2")}
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> NodeWorld:
     monkeypatch.setattr(runtime, "TICK_S", 0.025)
     monkeypatch.setattr(node_tunnels, "POLL_INTERVAL_S", 0.02)
-    monkeypatch.setattr(tunnel_reset, "SILENT_S", 0.1)
+    monkeypatch.setattr(node_tunnels, "SILENT_S", 0.1)
     return NodeWorld(tmp_path)
 
 

@@ -7,7 +7,7 @@ import pytest
 
 from dataplane.wireguard import resolver
 from orchestrator.agent import runtime
-from orchestrator.gateway import tunnel_reset, tunnels
+from orchestrator.gateway import tunnels
 from tests.agents.fakes import make_tunnel_config
 from tests.agents.node_world import NodeWorld, gateway
 from tests.dns import private_dns
@@ -20,7 +20,7 @@ NAME = "edge.example"
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(runtime, "TICK_S", 0.025)
     monkeypatch.setattr(tunnels, "POLL_INTERVAL_S", 0.02)
-    monkeypatch.setattr(tunnel_reset, "RESET_AFTER_S", 600.0)
+    monkeypatch.setattr(tunnels, "RESET_AFTER_S", 600.0)
     for interval in ("REFRESH_S", "RETRY_S", "OVERDUE_S"):
         monkeypatch.setattr(resolver, interval, 0.1)
 

@@ -6,7 +6,7 @@ import pytest
 
 from dataplane.model import Address, KernelState, Link
 from orchestrator.config.node_agent import Lan
-from orchestrator.gateway.lan_address import LanAddress, find
+from orchestrator.gateway.lan_tracker import LanAddress, find_lan_address
 from tests.agents.node_world import NodeWorld, gateway, node_pool
 from tests.waiting import eventually
 
@@ -28,7 +28,7 @@ CONFIGURED = "192.168.1.11"
 def test_new_lan_address_is_found_in_the_same_subnet_or_on_the_same_interface(present, last_device, expected):
     tunnel = Link("bgplb-e0", "wireguard", 1280, "bgplb:edge-1")
     host = KernelState(frozenset({tunnel}), frozenset(Address(*each.split()) for each in present))
-    found = find(Lan(address=CONFIGURED), host, LanAddress(CONFIGURED, last_device))
+    found = find_lan_address(Lan(address=CONFIGURED), host, LanAddress(CONFIGURED, last_device))
     assert (found and found.address) == expected
 
 

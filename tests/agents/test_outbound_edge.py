@@ -2,7 +2,7 @@
 
 import pytest
 
-from orchestrator.gateway.outbound_edge import AvoidedEdges
+from orchestrator.gateway.tunnels import AvoidedEdges
 
 
 @pytest.mark.parametrize(

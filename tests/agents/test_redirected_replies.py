@@ -7,7 +7,7 @@ import pytest
 from dataplane.errors import KernelRefused
 from dataplane.fragmenter import TunnelLimit
 from dataplane.model import Link
-from orchestrator.gateway.redirected_replies import RedirectedReplies
+from orchestrator.gateway.replacement import RedirectedReplies
 from tests.agents.node_world import NodeWorld, gateway
 from tests.waiting import eventually
 

@@ -14,7 +14,7 @@ from fsm.records.forwarding import NO_CHECK, Forward
 from fsm.records.outbound import SourceNat
 from fsm.records.return_routes import PortNotice
 from fsm.records.two_way import ScriptCheck
-from orchestrator.gateway import port_notices, return_routes
+from orchestrator.gateway import return_routes
 from orchestrator.gateway.state import NodeState
 from orchestrator.tasks.idle import Pace
 from tests.contract.store.clocks import VirtualClock
@@ -78,7 +78,7 @@ def notices(monkeypatch):
         return Mock(send=lambda verdicts: [each(verdicts) for each in listeners if each != on_verdicts])
 
     monkeypatch.setattr(return_routes, "VerdictChannel", channel)
-    monkeypatch.setattr(port_notices, "send_notice", mock := Mock())
+    monkeypatch.setattr(return_routes, "send_notice", mock := Mock())
     return mock
 
 

@@ -2,8 +2,7 @@
 
 import pytest
 
-from orchestrator.gateway.session_claim import HOLD_DOWN_S, Claim
-from orchestrator.gateway.session_conflicts import REPLY_MARGIN_S, AddressConflicts
+from orchestrator.gateway.session_claim import HOLD_DOWN_S, REPLY_MARGIN_S, AddressConflicts, Claim
 
 
 def gateway(owner, notices=True):

@@ -16,7 +16,7 @@ from dataplane.fragmenter import TABLE, Fragmenter, TunnelLimit
 from dataplane.host.namespace import in_namespace
 from dataplane.nft import inventory
 from fsm.records.replacement import Replacement
-from orchestrator.gateway.redirected_replies import ETHERNET_HEADER
+from orchestrator.gateway.replacement import ETHERNET_HEADER
 from tests.cni.test_replacement import CLIENT, DEVICE, NODE, POD, PORT, SERVICE, Node
 from tests.cni.test_replacement import node as node
 from tests.cni.test_replacement import programs as programs

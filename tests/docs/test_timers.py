@@ -10,7 +10,7 @@ from fsm.records.finishing import DEFAULT_DRAIN_S
 from orchestrator.agent import bursts
 from orchestrator.edge import reset_guard as edge_guard
 from orchestrator.edge import routes, shared_outage
-from orchestrator.gateway import foreign_rules, one_way, tunnel_reset
+from orchestrator.gateway import host_checks, one_way, tunnels
 from orchestrator.gateway import reset_guard as gateway_guard
 from orchestrator.leader import deadlines
 from orchestrator.store.port import MAX_TXN_OPS
@@ -44,11 +44,11 @@ STATEMENTS = [
     f"waits {types.DAMPING_INITIAL_MS / 1000:g} s, doubling up to {types.DAMPING_MAX_MS / 1000:g} s",
     f"still announces | {DELETION_WAIT_MS / 1000:g} s",
     f"One holds {MAX_TXN_OPS - 2} operations",
-    f"after {tunnel_reset.RESET_AFTER_S:g} s; every {tunnel_reset.FAST_RETRY_S:g} s",
-    f"later every {tunnel_reset.SLOW_RETRY_S:g} s",
+    f"after {tunnels.RESET_AFTER_S:g} s; every {tunnels.FAST_RETRY_S:g} s",
+    f"later every {tunnels.SLOW_RETRY_S:g} s",
     f"a new source port after {one_way.FIRST_CHANGE_AFTER * one_way.INTERVAL_S:g} s",
     f"is resolved | every {resolver.REFRESH_S:g} s",
-    f"marks | every {foreign_rules.SCAN_INTERVAL_S:g} s",
+    f"marks | every {host_checks.SCAN_INTERVAL_S:g} s",
     f"{edge_guard.MAX_RULES:,} port ranges, and {edge_guard.MAX_RESERVED_PORTS} ports",
     f"| gateway | {gateway_guard.MAX_RULES} rules",
     f"objects from {routes.MIN_SHARED_ROUTES} prefixes",

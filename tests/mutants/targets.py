@@ -189,7 +189,7 @@ GROUPS = {
                 "GatewayTunnelFilter.desired_state",
                 "GatewayTunnelFilter._rulesets",
             ),
-            "orchestrator/gateway/name_guards.py": ("AddressGuard", "_reserved", "target_refusal"),
+            "orchestrator/gateway/backend_names.py": ("AddressGuard", "_reserved", "target_refusal"),
             "fsm/targets.py": ("permits",),
         },
         ("tests/agents/test_filter_inputs.py", "tests/fsm/test_targets.py"),

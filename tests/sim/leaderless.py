@@ -13,7 +13,7 @@ from random import Random
 
 from dataplane.model import TABLE_MAIN
 from fsm.types import PROFILES
-from orchestrator.gateway.tunnel_reset import SLOW_RETRY_S
+from orchestrator.gateway.tunnels import SLOW_RETRY_S
 from tests.sim.installation import Installation
 from tests.sim.trial import Task, Trial
 from tests.sim.virtual_time import BEGIN_S

@@ -14,7 +14,7 @@ from typing import ClassVar
 
 from dataplane.model import TABLE_MAIN
 from fsm.types import PROFILES
-from orchestrator.gateway.tunnel_reset import FAST_PHASE_S, FAST_RETRY_S, RESET_AFTER_S, SLOW_RETRY_S
+from orchestrator.gateway.tunnels import FAST_PHASE_S, FAST_RETRY_S, RESET_AFTER_S, SLOW_RETRY_S
 from tests.sim.installation import Installation
 from tests.sim.trial import Task, Trial
 from tests.sim.virtual_time import BEGIN_S

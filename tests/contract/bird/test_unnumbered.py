@@ -12,7 +12,7 @@ from birdctl.render import gateway_text
 from dataplane.diff import AddAddress, AddRoute, DeleteAddress
 from dataplane.model import ADDRESS_HOLDER, TABLE_MAIN, Address, Route
 from dataplane.netlink.netlink import Netlink
-from orchestrator.gateway.autodetection import ensure_holder
+from orchestrator.gateway.cni import ensure_holder
 from tests.contract.bird.gateways import RealGateway, until_seen
 from tests.contract.bird.pair import PROBES, START_S, Pair
 

@@ -36,7 +36,7 @@ from fsm.records.two_way import public_ports
 from orchestrator.config.sections import Marks
 from orchestrator.expose.host_routes import host_routes
 from orchestrator.expose.host_script import script
-from orchestrator.gateway import script_checks
+from orchestrator.gateway import routed_ports
 from orchestrator.gateway.outbound import OutboundSources
 from orchestrator.gateway.reply_guard import ReplyGuard
 from orchestrator.gateway.routed_ports import RoutedPorts
@@ -162,7 +162,7 @@ class RoutedSite(ExitStack):
         agent.uplink = lambda: SimpleNamespace(table=TABLE, tunnels=list(tunnels))
         clock = Mock(now=lambda: self.now_s, sleep=lambda _: asyncio.sleep(0.05))
         agent.runtime = Mock(reconciler=AsyncMock(before_table=[]), clock=clock, problems=Mock(capture=nullcontext))
-        monkeypatch.setattr(script_checks, "_PROBE", replace(script_checks._PROBE, name=self.probe))
+        monkeypatch.setattr(routed_ports, "_PROBE", replace(routed_ports._PROBE, name=self.probe))
         to_thread = asyncio.to_thread
 
         def on_gateway(function, *arguments, **options):

@@ -14,8 +14,7 @@ from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.service import Reach, run_check
 from fsm.records import HealthCheck
 from fsm.records.forwarding import Forward
-from orchestrator.gateway.client_evidence import read_activity, read_waiting
-from orchestrator.gateway.closed_ports import read_closed_ports
+from orchestrator.gateway.client_evidence import read_activity, read_closed_ports, read_waiting
 from orchestrator.gateway.session_audit import SessionAudit
 from tests.contract.kernel.forward_path import SERVICES, forward_path
 from tests.contract.store.clocks import VirtualClock

@@ -16,7 +16,7 @@ from dataplane.wireguard.keys import ensure_private_key
 from dataplane.wireguard.port import PeerState, PeerUpdate, WireGuard
 from dataplane.wireguard.resolver import without_name
 from dataplane.wireguard.userspace import UserspaceWireGuard
-from orchestrator.gateway.tunnel_reset import TunnelResetter
+from orchestrator.gateway.tunnels import TunnelResetter
 from tests.contract.kernel.conftest import ip, need, unique
 from tests.dns import Dns, private_dns
 

@@ -17,7 +17,7 @@ from dataplane.nft.forwarding import forward_rules
 from dataplane.nft.path_table import Handshakes
 from dataplane.nft.table import Nft
 from fsm.records.forwarding import Forward
-from orchestrator.gateway.published_ports import PublishedRanges
+from orchestrator.gateway.forwards import PublishedRanges
 from orchestrator.monitor.path import filters
 from orchestrator.monitor.path.layout import Layout
 from tests.contract.kernel.conftest import inside, ip, need, socket_in

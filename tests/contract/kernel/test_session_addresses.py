@@ -25,8 +25,8 @@ from fsm.records import NodePool, Tunnel, TunnelConfig
 from fsm.records.forwarding import Forward
 from orchestrator.agent.problems import Problems
 from orchestrator.config.node_agent import NodeAgentConfig
-from orchestrator.gateway import session_addresses, session_claim, session_conflicts
-from orchestrator.gateway.autodetection import ensure_holder
+from orchestrator.gateway import session_addresses, session_claim
+from orchestrator.gateway.cni import ensure_holder
 from orchestrator.gateway.session_audit import SessionAudit
 from orchestrator.gateway.state import NodeState
 from orchestrator.process.clock import BootClock
@@ -222,7 +222,7 @@ def quick_probes(monkeypatch):
         ("CONFIRM_S", 1),
         ("FREE_AFTER_S", 2),
     ):
-        monkeypatch.setattr(session_conflicts, name, seconds)
+        monkeypatch.setattr(session_claim, name, seconds)
 
 
 @pytest.mark.parametrize("address", ADDRESSES)
@@ -265,7 +265,7 @@ async def test_session_address_still_announced_by_another_gateway_does_not_delay
 async def test_one_of_two_edges_moves_session_addresses_only_if_no_holder_answers(hosts, monkeypatch, is_alive):
     monkeypatch.setattr(session_claim, "HOLD_DOWN_S", 600)
     monkeypatch.setattr(session_claim, "HANDOVER_GRACE_S", 600)
-    monkeypatch.setattr(session_conflicts, "REPLY_TIMEOUT_S", 1)
+    monkeypatch.setattr(session_claim, "REPLY_TIMEOUT_S", 1)
     for address in ("10.10.0.13", ADDRESSES[0]):
         give_to_neighbour(hosts, "add", address)
     async with started(hosts, peers=("10.10.0.13",), edges=2) as gateway:
