@@ -1,7 +1,7 @@
 """Hands one request to the leader, so that it takes effect while its sender waits, or never.
 
 The request's key first holds a ping, which changes nothing. Only a client that sees the leader's answer replaces it
-with the request, and the leader discards that unless it can act at once (`orchestrator.leader.request_expiry`).
+with the request, and the leader discards that unless it can act at once (`orchestrator.leader.requests`).
 """
 
 from contextlib import suppress

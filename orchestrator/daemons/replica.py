@@ -23,10 +23,9 @@ from orchestrator.leader.compaction import Compactor
 from orchestrator.leader.edge_answers import EdgeAnswers
 from orchestrator.leader.gaps import GapRecorder
 from orchestrator.leader.handover import Handover
-from orchestrator.leader.idle import IdleCoordinator
+from orchestrator.leader.idle import IdleCoordinator, RollCall
 from orchestrator.leader.loop import LeaderLoop
 from orchestrator.leader.overloads import record_overloads
-from orchestrator.leader.roll_call import RollCall
 from orchestrator.leader.transactions import TransactionWriter
 from orchestrator.leader.upgrades import TurnResponder
 from orchestrator.manifests.folder import IntentFolder

@@ -12,8 +12,7 @@ from fsm.ports import Clock
 from fsm.text import printable
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.leader.loop import LeaderLoop
-from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
-from orchestrator.leader.report_metrics import report_metrics
+from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics, report_metrics
 from orchestrator.process.admin import requested_history
 from orchestrator.process.admin_client import CommandRefused
 from orchestrator.status import fsm_dump, view

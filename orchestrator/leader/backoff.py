@@ -4,7 +4,7 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
 from logging import WARNING
 
-from orchestrator.leader.writes import Batch
+from orchestrator.leader.transactions import Batch
 from orchestrator.store.cache import Job
 
 RETRY_DELAY_S = 1.0

@@ -7,7 +7,7 @@ from fsm.records.claims import CLAIMS_KIND, SERVING_KINDS, expires_ms
 from fsm.text import attributed, name_list
 from orchestrator.leader.intent import IntentReconciler
 from orchestrator.leader.requests import Decision, refuse
-from orchestrator.leader.writes import Batch
+from orchestrator.leader.transactions import Batch
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.claims import ClaimBook
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND, Keys

@@ -14,10 +14,8 @@ from fsm.ports import Clock
 from fsm.records import EgressPolicySpec, HistoryEntry
 from orchestrator.leader import egress
 from orchestrator.leader.backoff import Backoff, subject_of
-from orchestrator.leader.pacing import Pacer
-from orchestrator.leader.transactions import TransactionWriter, chunks
-from orchestrator.leader.work import ALL_WORK, RESYNC
-from orchestrator.leader.writes import Batch
+from orchestrator.leader.pacing import ALL_WORK, RESYNC, Pacer
+from orchestrator.leader.transactions import Batch, TransactionWriter, chunks
 from orchestrator.process.log import transition, transition_level
 from orchestrator.store.cache import Job, StoreCache, WorkItems
 from orchestrator.store.port import Change, Guard

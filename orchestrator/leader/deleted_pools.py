@@ -9,8 +9,7 @@ from fsm.pool.core import Step
 from fsm.pool.effects import Write
 from fsm.records import DeletedPool
 from fsm.records.outages import MAX_OUTAGES, OUTAGE_TYPE
-from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES
-from orchestrator.leader.writes import Batch
+from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES, Batch
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import DELETED_POOL_KIND
 

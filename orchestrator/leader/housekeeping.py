@@ -19,7 +19,6 @@ from orchestrator.leader import deleted_pools, egress
 from orchestrator.leader.address_lists import ListDistributor
 from orchestrator.leader.backoff import Backoff
 from orchestrator.leader.claims import end_released_claims, expire_claims, release_claim
-from orchestrator.leader.end_connections import EndConnections
 from orchestrator.leader.epochs import last_epoch
 from orchestrator.leader.gateway_filters import GatewayFilters
 from orchestrator.leader.intent import (
@@ -32,10 +31,9 @@ from orchestrator.leader.intent import (
 from orchestrator.leader.lans import with_lans
 from orchestrator.leader.leader_status import status_writes
 from orchestrator.leader.reconciler import PoolReconciler
-from orchestrator.leader.request_expiry import RequestExpiry
-from orchestrator.leader.requests import PRUNE, Decision, decide, refuse
+from orchestrator.leader.requests import PRUNE, Decision, EndConnections, RequestExpiry, decide, refuse
 from orchestrator.leader.shutdowns import ShutdownTracker
-from orchestrator.leader.writes import Batch
+from orchestrator.leader.transactions import Batch
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.claims import ClaimBook
 from orchestrator.store.schema.keys import Keys

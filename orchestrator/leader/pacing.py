@@ -1,16 +1,41 @@
 """Decides when the leader's loop runs, and keeps long work from delaying heartbeats and failovers."""
 
 import asyncio
-from collections.abc import Callable, Collection, Sized
+from collections.abc import Callable, Collection, Iterable, Sized
+from dataclasses import dataclass, field
 
 from fsm.keys import MachineId
 from fsm.ports import Clock
-from orchestrator.leader.work import RESYNC, WorkSet
-from orchestrator.leader.writes import Batch
+from orchestrator.leader.transactions import Batch
 from orchestrator.store.cache import Job, StoreCache
 from orchestrator.tasks.idle import Pace
 from orchestrator.tasks.periodic import IDLE_TICK_S, Periodic
 from orchestrator.tasks.tasks import wait_for_event
+
+ALL_WORK = frozenset({Job.CONFIG, Job.REQUESTS, Job.ALL_POOLS})
+RESYNC = frozenset({Job.CONFIG, Job.REQUESTS, Job.PERIODIC})
+"""Like ALL_WORK, but pools that have changed go first."""
+
+
+@dataclass(slots=True)
+class WorkSet:
+    """The pools and the other jobs that are due."""
+
+    pools: set[MachineId] = field(default_factory=set)
+    jobs: set[Job] = field(default_factory=set)
+
+    def add(self, items: Iterable[MachineId | Job]) -> None:
+        for item in items:
+            if isinstance(item, Job):
+                self.jobs.add(item)
+            else:
+                self.pools.add(item)
+
+    def take(self) -> WorkSet:
+        """Remove and return all work."""
+        taken, self.pools, self.jobs = WorkSet(self.pools, self.jobs), set(), set()
+        return taken
+
 
 TICK_S = 0.2
 """The interval at which a loop without work checks heartbeat ages and deadlines. Each lease renewal needs a tick."""

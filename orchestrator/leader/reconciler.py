@@ -21,7 +21,7 @@ from fsm.records import EdgePool, NodePool, PoolRecord
 from fsm.shards import pool_name
 from fsm.types import Instant, PoolState
 from orchestrator.leader import deleted_pools
-from orchestrator.leader.writes import Batch
+from orchestrator.leader.transactions import Batch
 from orchestrator.migrations.releases import is_too_old
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import Keys

@@ -1,7 +1,8 @@
 """Validates operator requests against the current state and turns them into pool events or store writes."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, replace
+from math import inf
 
 from fsm.egress.table import PolicyEvent, PolicyState, Trigger
 from fsm.health.local_traffic import gained_services, gains_endpoints, service_names, unserved_services
@@ -10,16 +11,18 @@ from fsm.keys import DesiredKey, MachineId, SpecKey
 from fsm.pool.affinity import backend_of, on_same_lan
 from fsm.pool.effects import Write
 from fsm.pool.events import Event, MoveReason, PoolEvent
+from fsm.pool.finishing import end_on_request
 from fsm.pool.handover import handover_obstacle
 from fsm.pool.selection import candidates, is_automatic, reachable_gateways
 from fsm.pool.view import PoolView
 from fsm.records import FailureDrill, GatewayDrain, PoolRecord, Request
 from fsm.records.backends import CONFIRM_VERB
-from fsm.shards import machine_name, pool_name, shard_label
+from fsm.records.finishing import Finishing
+from fsm.shards import machine_name, pool_name, selects, shard_label
 from fsm.text import attributed, name_list
-from fsm.types import MANUAL, POOL_VERBS, STABLE, PoolState, Probe
+from fsm.types import MANUAL, PING_VERB, POOL_VERBS, REQUEST_LIFETIME_S, STABLE, PoolState, Probe
 from orchestrator.leader import devices, egress, server_requests
-from orchestrator.leader.egress_recovery import forget_writes
+from orchestrator.leader.egress import forget_writes
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.schema.keys import DRAIN_KIND
 
@@ -295,3 +298,75 @@ def _forget_node(request: Request, cache: StoreCache) -> Decision:
 
 def cause_of(request: Request) -> str:
     return attributed(request.verb, request.by, request.reason)
+
+
+POOLS_PER_PASS = 100
+
+
+class EndConnections:
+    """Decides an operator's request to end the connections that remain with former owners.
+
+    One pass over such a request. It changes all `records` at once, since a gateway may have left every pool.
+    """
+
+    def __init__(self, request: Request, cache: StoreCache, views: Mapping[MachineId, PoolView]) -> None:
+        self._request, self._cache, self._views = request, cache, views
+        self._gateways = {name for group in cache.groups().values() for name in group.gateways}
+        named = [record for record in cache.pools.values() if selects(request.subject, record.name)]
+        is_gateway = request.subject in self._gateways and (not named or request.target == request.subject)
+        self._is_known = is_gateway or bool(named)
+        self._gateway = request.subject if is_gateway else request.target
+        self._where = (
+            f"on {request.subject}" if is_gateway else f"of {request.subject} on {self._gateway or 'former owners'}"
+        )
+        records = cache.pools.values() if is_gateway else named
+        self.records = [each for each in records if self._former(each) and each.id in views][:POOLS_PER_PASS]
+
+    def _former(self, record: PoolRecord) -> tuple[Finishing, ...]:
+        return tuple(each for each in record.finishing if self._gateway in (None, each.gateway))
+
+    def decisions(self) -> list[Decision]:
+        """Return at least one. Several may take several transactions, so the reply then waits for the next pass."""
+        if not self._is_known:
+            known = name_list({*map(pool_name, self._cache.pools), *self._gateways})
+            return [refuse(f"no pool or gateway {self._request.subject}; there are: {known}")]
+        if self._gateway is not None and self._gateway not in self._gateways:
+            return [refuse(f"no gateway {self._gateway}; there are: {name_list(self._gateways)}")]
+        done = Decision(True, f"no connections {self._where} remain")
+        changes = []
+        for record in self.records:
+            event = end_on_request(self._former(record), self._views[record.id], cause_of(self._request))
+            changes.append(replace(done, event=event, record=record, more=len(self.records) > 1))
+        return changes or [done]
+
+
+class RequestExpiry:
+    """Decides whether somebody still waits for an operator's request, using only the leader's own clock.
+
+    The times at which this leader first saw each request, or its latest ping.
+
+    A client first writes a ping, and replaces it with the request once the leader has answered. That answer proves how
+    recent the request is, however long etcd or a leader was away. etcd's leases cannot: a restart renews them.
+    """
+
+    def __init__(self) -> None:
+        self._seen_s: dict[str, float] = {}
+        self._ping_revisions: dict[str, int] = {}
+        self._term = 0
+
+    def begin_term(self, term: int, found: Collection[str]) -> None:
+        """Expire the requests that a new leader finds in etcd. `term` is the revision at which it was elected."""
+        self._term, self._seen_s, self._ping_revisions = term, dict.fromkeys(found, -inf), {}
+
+    def retain(self, ids: Collection[str]) -> None:
+        self._seen_s = {id_: seen_s for id_, seen_s in self._seen_s.items() if id_ in ids}
+        self._ping_revisions = {id_: revision for id_, revision in self._ping_revisions.items() if id_ in ids}
+
+    def observe(self, request: Request, revision: int, now: float) -> None:
+        """Note an unanswered request. A ping that is answered again after a failed commit keeps its first time."""
+        if request.verb == PING_VERB and self._ping_revisions.get(request.id) != revision:
+            self._ping_revisions[request.id], self._seen_s[request.id] = revision, now
+        self._seen_s.setdefault(request.id, now if revision > self._term else -inf)
+
+    def has_expired(self, request: Request, now: float) -> bool:
+        return now - self._seen_s[request.id] > REQUEST_LIFETIME_S

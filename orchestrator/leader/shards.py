@@ -6,7 +6,7 @@ from fsm.keys import MachineId
 from fsm.pool.view import PoolView
 from fsm.records import PoolRecord, PoolSpec
 from fsm.shards import MAX_SPREAD, pool_name, shard_name, shard_names
-from orchestrator.leader.pool_timers import PoolTimers
+from orchestrator.leader.placement import PoolTimers
 from orchestrator.store.cache import StoreCache
 
 

@@ -15,7 +15,7 @@ from fsm.records import EdgeGatewaySpec, NodePool, NodeReport, StandbyAnswer
 from fsm.records.desired import HANDOVER
 from fsm.shards import pool_name
 from fsm.text import printable
-from orchestrator.leader.writes import Batch
+from orchestrator.leader.transactions import Batch
 from orchestrator.status.turns import ANSWER_NAME
 from orchestrator.store.cache import StoreCache
 

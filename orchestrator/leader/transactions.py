@@ -4,14 +4,14 @@ A batch is atomic. Its outcome is either `Committed`, with the revision, or `Fai
 """
 
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 
-from fsm.keys import CounterKey, HistoryKey, MachineKey
+from fsm.keys import CounterKey, HistoryKey, MachineId, MachineKey
 from fsm.pool.effects import Committed, Failed, FailureKind, Outcome, Write
-from fsm.records import EdgePool, GatewayEgress, PoolSpec, TunnelConfig
+from fsm.records import EdgePool, GatewayEgress, PoolSpec, ServiceChange, TunnelConfig
 from fsm.records.address_lists import PackedList
 from fsm.records.claims import ClaimBucket
 from fsm.records.gateway_filters import GatewayFilter
-from orchestrator.leader.writes import Batch
 from orchestrator.store.port import (
     MAX_TXN_OPS,
     Delete,
@@ -27,6 +27,37 @@ from orchestrator.store.port import (
 )
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import encode
+
+
+@dataclass(frozen=True, slots=True)
+class Batch:
+    """Writes that are committed atomically.
+
+    `machine` is the state machine being updated, if any; its record must still be at `base_revision` (0 if absent).
+    `more` means that some writes did not fit or can wait, so the state machine must be reconciled again.
+    """
+
+    writes: tuple[Write, ...]
+    machine: MachineId | None = None
+    base_revision: int = 0
+    epoch: int = 0
+    seq: int = 0
+    more: bool = False
+    unchanged: tuple[tuple[str, int], ...] = ()
+    """Other keys that must still be at these revisions (0: absent)."""
+    service_change: ServiceChange | None = None
+    """What the batch adds to the history of the pool's service, to be logged once it is committed."""
+
+    @property
+    def last_epoch(self) -> int:
+        """The highest epoch that the batch allocates or reserves for failovers; 0 if none."""
+        allocated = (write.value for write in self.writes if isinstance(write.key, CounterKey))
+        return max((epoch for epoch in allocated if isinstance(epoch, int)), default=0)
+
+    @property
+    def deletes_record(self) -> bool:
+        return any(isinstance(write.key, MachineKey) and write.value is None for write in self.writes)
+
 
 MAX_HISTORY_ENTRIES = 200
 """History entries kept per state machine."""

@@ -15,13 +15,10 @@ from fsm.pool.table import MOVING
 from fsm.pool.view import PoolView
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord
 from fsm.types import Heartbeat, PoolState
-from orchestrator.leader.affinity import AffinityTracker
-from orchestrator.leader.backlog import Backlog, Priority
-from orchestrator.leader.deadlines import Deadlines
+from orchestrator.leader.backlog import Backlog, Deadlines, Priority
 from orchestrator.leader.epochs import highest_reported, was_allocated
 from orchestrator.leader.gateway_health import HealthTracker
-from orchestrator.leader.placement import PlacementTracker
-from orchestrator.leader.pool_timers import PoolTimers
+from orchestrator.leader.placement import AffinityTracker, PlacementTracker, PoolTimers
 from orchestrator.leader.shards import ShardTracker
 from orchestrator.store.cache import Job, StoreCache, WorkItems
 from orchestrator.store.rate_limit import RateLimiter

@@ -12,7 +12,7 @@ from orchestrator.edge import reset_guard as edge_guard
 from orchestrator.edge import routes, shared_outage
 from orchestrator.gateway import host_checks, one_way, tunnels
 from orchestrator.gateway import reset_guard as gateway_guard
-from orchestrator.leader import deadlines
+from orchestrator.leader import backlog
 from orchestrator.store.port import MAX_TXN_OPS
 from tests.docs.pages import read_page
 
@@ -52,8 +52,8 @@ STATEMENTS = [
     f"{edge_guard.MAX_RULES:,} port ranges, and {edge_guard.MAX_RESERVED_PORTS} ports",
     f"| gateway | {gateway_guard.MAX_RULES} rules",
     f"objects from {routes.MIN_SHARED_ROUTES} prefixes",
-    f"{deadlines.GRACE_PER_MOVE_S * 1000:g} ms for each pool in transition beyond {deadlines.MOVES_WITHOUT_GRACE},",
-    f"{deadlines.GRACE_PER_POOL_S * 1000:g} ms for each pool beyond {deadlines.POOLS_WITHOUT_GRACE:,}",
+    f"{backlog.GRACE_PER_MOVE_S * 1000:g} ms for each pool in transition beyond {backlog.MOVES_WITHOUT_GRACE},",
+    f"{backlog.GRACE_PER_POOL_S * 1000:g} ms for each pool beyond {backlog.POOLS_WITHOUT_GRACE:,}",
     f"more than {bursts.BURST_MIN_POOLS} pools | It lasts {bursts.PAUSE_FACTOR} times",
     f"at most {bursts.MAX_PAUSE_S:g} s or {bursts.PAUSE_PER_POOL_S * 1000:g} ms a pool",
     f"{bursts.COOLDOWN_PER_RECORD_S * 1000:g} ms for each pool beyond {bursts.COOLDOWN_MIN_RECORDS}.",

@@ -10,8 +10,7 @@ from fsm.invariants import check_epoch_owners
 from fsm.keys import DesiredKey, MachineId
 from fsm.pool.effects import Write
 from fsm.records import Request, TunnelConfig
-from orchestrator.leader.transactions import chunks
-from orchestrator.leader.writes import Batch
+from orchestrator.leader.transactions import Batch, chunks
 from orchestrator.store.port import MAX_TXN_OPS, Delete, Indeterminate, Op, Put, TxnResult, Unavailable
 from tests.leader.model import KEYS, MAIL, WEB, Replica, World, group, other, pool, settled
 

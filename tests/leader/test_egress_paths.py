@@ -18,9 +18,8 @@ from fsm.records import (
     TenantSlot,
 )
 from fsm.records.egress import NO_EGRESS, Collision, PathResult
-from orchestrator.leader import egress_desired
-from orchestrator.leader.transactions import chunks
-from orchestrator.leader.writes import Batch
+from orchestrator.leader import egress
+from orchestrator.leader.transactions import Batch, chunks
 from orchestrator.site.backup.archive import MAX_VALUE_BYTES
 from orchestrator.status.egress import egress_notes
 from orchestrator.store.egress import policy_view
@@ -280,7 +279,7 @@ def test_the_desired_state_of_many_gateways_is_split_to_fit_etcd_s_request_limit
     inner = [x for n in range(attachments) for x in (f"100.64.{n // 250}.{n % 250}/32", f"fd00:0:0:1::{n:x}/128")]
     holders = dict.fromkeys(inner, "a-tenant-namespace/a-policy-name vpc-12345678/attachment-1 compute-node-01")
     snat = GatewayEgress("2001:db8::/48", (), (), dict.fromkeys(inner, "2001:db8:50c1:3e9::"), holders=holders)
-    snat = egress_desired._fitted(snat)
+    snat = egress._fitted(snat)
     batches = [Batch((Write(DesiredKey("node", f"gw-{n}", "egress", "one"), snat),)) for n in range(100)]
 
     assert max(map(len, chunks(batches))) * len(encode(snat)) < 1.5 * 2**20
@@ -293,7 +292,7 @@ async def test_a_full_record_loses_names_but_no_tenant_and_status_says_so(monkey
     site = await probing()
     assert not any("too many" in note for note in egress_notes(site.replica.cache))
     limit = len(encode(site.snat())) + 100
-    monkeypatch.setattr(egress_desired, "MAX_RECORD_BYTES", limit)
+    monkeypatch.setattr(egress, "MAX_RECORD_BYTES", limit)
     await site.settle(WEB, MAIL)
     snat = site.snat()
     assert len(encode(snat)) <= limit and snat.holders

@@ -9,8 +9,8 @@ from fsm.health.gateway import GatewayView, HealthSnapshot, Liveness
 from fsm.records import AgentRecord, EdgeGatewaySpec, EdgeReport, EdgeSpec, GatewayObservation, NodeReport, PoolRecord
 from fsm.types import Health, Heartbeat, NotReady, PoolState
 from orchestrator.config.sections import Lease
+from orchestrator.leader.gateway_health import SharedFaults
 from orchestrator.leader.idle import IdleCoordinator
-from orchestrator.leader.shared_faults import SharedFaults
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.port import CreatedAt, Delete, Put
 from orchestrator.store.schema.records import encode

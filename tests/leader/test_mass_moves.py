@@ -14,11 +14,9 @@ from fsm.overlap import PrefixIndex
 from fsm.pool.effects import Write
 from fsm.pool.events import PoolEvent
 from fsm.records import NodePoolReport, PoolRecord, TunnelConfig
-from orchestrator.leader import committer, deadlines, housekeeping, pacing, views
-from orchestrator.leader.backlog import LOW_PRIORITY_QUOTA, Backlog, Priority
-from orchestrator.leader.deadlines import Deadlines
-from orchestrator.leader.transactions import chunks
-from orchestrator.leader.writes import Batch
+from orchestrator.leader import backlog, committer, housekeeping, pacing, views
+from orchestrator.leader.backlog import LOW_PRIORITY_QUOTA, Backlog, Deadlines, Priority
+from orchestrator.leader.transactions import Batch, chunks
 from orchestrator.manifests.limits import MAX_GROUP_PREFIXES
 from orchestrator.store import cache
 from orchestrator.store.port import Guard, Op, Put, TxnResult
@@ -191,8 +189,8 @@ async def test_deadlines_allow_for_the_queue_of_a_mass_move(
     monkeypatch: pytest.MonkeyPatch, waited_s: float, aborted: bool
 ) -> None:
     world, leader, _ = await all_on_gw_a()
-    monkeypatch.setattr(deadlines, "MOVES_WITHOUT_GRACE", 8)
-    monkeypatch.setattr(deadlines, "GRACE_PER_MOVE_S", 0.5)  # 20 s on top of a drain's 10 s
+    monkeypatch.setattr(backlog, "MOVES_WITHOUT_GRACE", 8)
+    monkeypatch.setattr(backlog, "GRACE_PER_MOVE_S", 0.5)  # 20 s on top of a drain's 10 s
     world.gateways["gw-b"].applies_commands = False
     world.submit("gateway-drain", "gw-a")
     await world.round(leader, ticks=2)

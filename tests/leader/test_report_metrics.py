@@ -7,7 +7,7 @@ import pytest
 from fsm.records import AgentRecord, EdgePoolReport, EdgeReport, GatewayObservation
 from fsm.records.service_probes import ServiceProbeResult, ServiceTarget
 from fsm.records.services import PoolServices
-from orchestrator.leader.report_metrics import report_metrics
+from orchestrator.leader.metrics import report_metrics
 from tests.leader.model import KEYS, other, settled
 
 SHOP = ServiceTarget("team/shop", "192.0.2.1", 80)

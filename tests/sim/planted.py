@@ -38,10 +38,9 @@ from orchestrator.edge.state import EdgeState
 from orchestrator.edge.steering import Steering
 from orchestrator.egress import recovery
 from orchestrator.egress.controller import TenantEgress
-from orchestrator.leader import egress_desired, gateway_health, shared_faults, transactions
+from orchestrator.leader import egress, gateway_health, transactions
 from orchestrator.leader.edge_answers import EdgeAnswers
-from orchestrator.leader.idle import IdleCoordinator
-from orchestrator.leader.roll_call import RollCall
+from orchestrator.leader.idle import IdleCoordinator, RollCall
 from orchestrator.leader.transactions import TransactionWriter
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.identity import generation
@@ -363,7 +362,7 @@ PLANTED: dict[str, Planted] = {
         _returns(LanProbe, "_doubt"), ("M1",), shared_faults=(8,)
     ),
     "the first gateway to recover gets the pools": Planted(
-        _patch(shared_faults, "SHARED_FAULT_GRACE_MS", 0), ("M1",), shared_faults=(8,)
+        _patch(gateway_health, "SHARED_FAULT_GRACE_MS", 0), ("M1",), shared_faults=(8,)
     ),
     "a dead owner is awaited for long": Planted(_patch(shared_outage, "MAX_GRACE_S", 60), ("M2",), shared_faults=(9,)),
     "a split is not reported": Planted(_patch(split, "EDGES_SPLIT", "Other"), ("P4",), partitions=True),
@@ -476,7 +475,7 @@ PLANTED: dict[str, Planted] = {
         _returns(recovery, "inherited_claim"), ("S8",), (Step("unknown_node"),), egress=True
     ),
     "gateways do not learn of routes that await removal": Planted(
-        _returns(egress_desired, "_reserved"), ("S8",), (Step("unknown_node", victim="policy"),), egress=True
+        _returns(egress, "_reserved"), ("S8",), (Step("unknown_node", victim="policy"),), egress=True
     ),
     "agents apply a backup's inner addresses": Planted(
         _returns(recovery.RestoreGate, "admits", True), ("S8",), (Step("reused_address", victim="gw-a"),),
