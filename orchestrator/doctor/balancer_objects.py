@@ -11,7 +11,7 @@ from fsm.overlap import intersects, span
 from fsm.ports import Clock
 from orchestrator.doctor.platform_objects import DAEMON_SETS, Item, Platform
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.api.listing import Lister
+from orchestrator.kube.api.informer import Lister
 from orchestrator.kube.api.resources import DEPLOYMENTS, EVENTS, POOLS, SERVICES, BasicMetadata, Json, Object, Resource
 from orchestrator.kube.metallb.advertisements import ADDRESS_POOLS, resources
 from orchestrator.kube.metallb.ownership import is_managed, spans_of

@@ -15,14 +15,13 @@ from orchestrator.doctor.finding import Finding, Severity, fail, ok, skipped, wa
 from orchestrator.doctor.platform_objects import read_platform
 from orchestrator.doctor.platforms import check_platform
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.api.informer import Informer
-from orchestrator.kube.api.listing import Lister
+from orchestrator.kube.api.informer import Informer, Lister
 from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, SERVICES, Object, Resource
 from orchestrator.kube.detach import BINDING, is_installed
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.metallb.address_ranges import merge, subtract
 from orchestrator.kube.metallb.advertisements import EXCLUDE_SELECTOR, KINDS, METALLB, labels_of, selects_any
-from orchestrator.kube.services.external_ips import read_external_ips
+from orchestrator.kube.services.in_use import read_external_ips
 from orchestrator.kube.services.service import Service
 from orchestrator.kube.services.service_annotations import FOREIGN_ADDRESS_FIX
 from orchestrator.kube.status.pools import RESERVED_SUFFIX

@@ -5,7 +5,7 @@ from msgspec.json import Decoder
 from fsm.ports import Clock
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.api.listing import Lister
+from orchestrator.kube.api.informer import Lister
 from orchestrator.kube.api.resources import DEPLOYMENTS, Object
 from orchestrator.kube.enrolment import report
 from orchestrator.kube.enrolment.secrets import IDENTITY, LOGINS, KeptSecret

@@ -9,7 +9,7 @@ import msgspec
 from dataplane import nesting
 from fsm.ports import Clock
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.api.listing import Lister
+from orchestrator.kube.api.informer import Lister
 from orchestrator.kube.api.resources import GROUPS, NODES, SERVICES, Json, Metadata, Resource
 
 DAEMON_SETS = Resource("apps/v1", "DaemonSet", "daemonsets")

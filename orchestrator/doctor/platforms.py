@@ -14,8 +14,7 @@ from fsm.numbers import TUNNEL_RANGES
 from fsm.text import name_list, printable
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.doctor.platform_objects import Item, Platform
-from orchestrator.kube.inputs.node_addresses import published_addresses
-from orchestrator.kube.inputs.node_lifecycle import ClusterNode
+from orchestrator.kube.inputs.nodes import ClusterNode, published_addresses
 from orchestrator.manifests.groups import TunnelSettings
 
 _K3S_ARGUMENTS = "k3s.io/node-args"

@@ -26,17 +26,14 @@ from orchestrator.kube.egress_controller import EgressController
 from orchestrator.kube.inputs.end_requests import EndRequests
 from orchestrator.kube.inputs.endpoints import Endpoints
 from orchestrator.kube.inputs.intent_feed import IntentFeed
-from orchestrator.kube.inputs.node_addresses import address_problems
-from orchestrator.kube.inputs.node_lifecycle import ClusterNode
-from orchestrator.kube.inputs.pod_network import CILIUM_NODES, CiliumNode
+from orchestrator.kube.inputs.nodes import CILIUM_NODES, CiliumNode, ClusterNode, address_problems
 from orchestrator.kube.inputs.pods import Pods
 from orchestrator.kube.inputs.source_policies import SourcePolicies
 from orchestrator.kube.metallb import advertisements
 from orchestrator.kube.metallb.address_ranges import range_text
 from orchestrator.kube.metallb.ownership import ForeignPools
 from orchestrator.kube.services.allocation import LOAD_BALANCER_SELECTOR, PoolLookup, ServiceController
-from orchestrator.kube.services.external_ips import read_external_ips
-from orchestrator.kube.services.in_use import AddressesInUse
+from orchestrator.kube.services.in_use import AddressesInUse, read_external_ips
 from orchestrator.kube.services.occupancy import occupancy
 from orchestrator.kube.services.service import read_service
 from orchestrator.kube.status.pools import RESERVED_SUFFIX

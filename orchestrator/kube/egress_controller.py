@@ -15,7 +15,7 @@ from orchestrator.kube.api.resources import NAMESPACES, NETWORK_GATEWAYS, POLICI
 from orchestrator.kube.api.workqueue import WorkItem
 from orchestrator.kube.inputs.source import key_of
 from orchestrator.kube.status import egress_status, patches
-from orchestrator.kube.status.assignments import GATEWAY_FIELD
+from orchestrator.kube.status.egress_status import GATEWAY_FIELD
 from orchestrator.kube.status.pools import STEADY_STATES
 from orchestrator.store.cache import StoreCache
 

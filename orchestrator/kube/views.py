@@ -10,8 +10,7 @@ from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import Object, Resource
 from orchestrator.kube.egress_controller import EgressController
 from orchestrator.kube.inputs.endpoints import Endpoints
-from orchestrator.kube.inputs.node_lifecycle import ClusterNode
-from orchestrator.kube.inputs.pod_network import CiliumNode
+from orchestrator.kube.inputs.nodes import CiliumNode, ClusterNode
 from orchestrator.kube.inputs.pods import Pods
 from orchestrator.kube.inputs.source_policies import SourcePolicies
 from orchestrator.kube.metallb.ownership import ForeignPools

@@ -8,12 +8,11 @@ import pytest
 
 from fsm.records import PoolSpec, Reservation
 from orchestrator.kube.api.resources import BasicMetadata
-from orchestrator.kube.metallb.offers import listed_last
+from orchestrator.kube.metallb.address_ranges import listed_last
 from orchestrator.kube.services.address_keeper import MAX_STATUS_WRITES, AddressKeeper
-from orchestrator.kube.services.allocation import ANNOTATE, PoolLookup, ServiceController
+from orchestrator.kube.services.allocation import ANNOTATE, REWRITE_PAUSE_S, PoolLookup, Rewrites, ServiceController
 from orchestrator.kube.services.in_use import AddressesInUse
-from orchestrator.kube.services.released_addresses import ReleasedAddresses
-from orchestrator.kube.services.rewrites import PAUSE_S, Rewrites
+from orchestrator.kube.services.retention import ReleasedAddresses
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service
 from orchestrator.kube.services.service_annotations import pending_reason
 from orchestrator.kube.status.service_patches import for_service
@@ -120,8 +119,8 @@ def test_only_a_write_that_was_just_undone_is_delayed():
     rewrites = Rewrites()
     for _ in range(20):
         rewrites.record(undone, 0.0)
-    assert rewrites.delay_s(undone, 0.0) == PAUSE_S.longest
-    assert rewrites.delay_s(undone, PAUSE_S.longest) == rewrites.delay_s(other, 0.0) == 0
+    assert rewrites.delay_s(undone, 0.0) == REWRITE_PAUSE_S.longest
+    assert rewrites.delay_s(undone, REWRITE_PAUSE_S.longest) == rewrites.delay_s(other, 0.0) == 0
 
 
 def test_an_address_held_in_passing_does_not_replace_the_record():

@@ -8,7 +8,7 @@ from fsm.placement import rank
 from fsm.records import EgressPolicySpec, NetworkGatewaySpec, PoolSpec
 from fsm.records.claims import CLAIMS_KIND, RELEASE_VERB, ClaimBucket
 from orchestrator.kube.api.resources import GROUPS, NAMESPACES, NETWORK_GATEWAYS, NODES, POLICIES, POOLS
-from orchestrator.kube.inputs import closed
+from orchestrator.kube.inputs import vanished as inputs_vanished
 from orchestrator.process.clock import wall_ms
 from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Delete
@@ -156,7 +156,7 @@ async def test_status_names_claimed_addresses_that_stay_open_until_they_can_be_c
 ):
     operator, server = operator_on_fake_api
     world = operator.orchestrators.world
-    monkeypatch.setattr(closed, "MAX_CLOSED", 1)
+    monkeypatch.setattr(inputs_vanished, "MAX_CLOSED", 1)
 
     async def serve(number):
         metadata = {"name": f"s{number}", "annotations": {"metallb.io/ip-allocated-from-pool": "web"}}

@@ -18,8 +18,8 @@ from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.services import PoolServices
 from fsm.types import Instant
 from orchestrator.agent.validation import valid_parts
-from orchestrator.kube.inputs import closed as inputs_closed
-from orchestrator.kube.inputs.closed import PROXY_SYNC_S, ClosedAddresses
+from orchestrator.kube.inputs import vanished
+from orchestrator.kube.inputs.vanished import PROXY_SYNC_S, ClosedAddresses
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.site.backup.archive import FORMAT, Backup, EtcdContent, Header
 from orchestrator.site.backup.restore import KEYS, _restored_keys
@@ -76,7 +76,7 @@ def test_unused_addresses_are_closed_too_where_the_claimed_ones_need_too_many_pr
 
 
 def test_addresses_outside_the_pool_are_never_closed(monkeypatch):
-    monkeypatch.setattr(inputs_closed, "MAX_CLOSED", 1)
+    monkeypatch.setattr(vanished, "MAX_CLOSED", 1)
     pool = replace(WEB, addresses=("10.79.0.0/32", "10.79.0.2/32"))
     assert close_scattered(pool, ["10.79.0.0", "10.79.0.2"]) == ({"10.79.0.0"}, {"web": 1})
 

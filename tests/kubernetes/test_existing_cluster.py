@@ -15,7 +15,7 @@ from orchestrator.kube.api.client import ApiError
 from orchestrator.kube.api.resources import EVENTS, GROUPS, NODES, PEERS, POOLS, ROUTES
 from orchestrator.kube.api.workqueue import OUTDATED_CRD
 from orchestrator.kube.crds import KINDS, definition
-from orchestrator.kube.inputs import node_lifecycle
+from orchestrator.kube.inputs import nodes as inputs_nodes
 from orchestrator.kube.services.service import METALLB_ANNOTATION
 from orchestrator.process.clock import BootClock
 from tests.kubernetes.chart import CHART
@@ -155,7 +155,7 @@ async def test_node_maintenance_moves_the_pool_by_planned_moves(
         status = {"conditions": [{"type": "Ready", "status": value}]}
         await operator.api.apply(f"{NODES.path}/{name}/status", {"apiVersion": "v1", "kind": "Node", "status": status})
 
-    monkeypatch.setattr(node_lifecycle, "NOT_READY_S", 0.0)
+    monkeypatch.setattr(inputs_nodes, "NOT_READY_S", 0.0)
     await operator.serving()
     first = operator.orchestrators.state()[1] or ""
     second = other(first)
@@ -167,7 +167,7 @@ async def test_node_maintenance_moves_the_pool_by_planned_moves(
     await set_ready(first, "True")
     await owned_by(operator, first)
     await kubectl(f"uncordon {second}")
-    await kubectl(f"label node {first} {node_lifecycle.EXCLUDE_LABEL}=")
+    await kubectl(f"label node {first} {inputs_nodes.EXCLUDE_LABEL}=")
     await owned_by(operator, second)
     history = json.dumps(await query_orchestrator(operator, {"cmd": "dump", "history": 100}))
     assert all(f"Node is {cause}" in history for cause in ("NotReady", "cordoned", "excluded"))

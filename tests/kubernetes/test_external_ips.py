@@ -5,7 +5,7 @@ import pytest
 from orchestrator.doctor.cluster import check_cluster
 from orchestrator.doctor.finding import Severity
 from orchestrator.kube.api.resources import POOLS
-from orchestrator.kube.services import trespassers
+from orchestrator.kube.services import in_use
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, POOL_ANNOTATION, WAITING
 from orchestrator.kube.status import patches
 from orchestrator.process.clock import BootClock
@@ -60,7 +60,7 @@ async def test_a_service_that_was_faster_than_the_leader_gets_another_address(op
 
 
 async def test_a_service_that_cannot_be_evicted_in_time_keeps_the_address_and_is_reported(operator, monkeypatch):
-    monkeypatch.setattr(trespassers, "EVICTION_LIMIT_S", 0.5)
+    monkeypatch.setattr(in_use, "EVICTION_LIMIT_S", 0.5)
     monkeypatch.setattr(patches, "_metallb_pools", lambda *_: ())
     await list_address(operator, FIRST)
     await operator.until(POOLS, "web", lambda found: found["status"].get("addressesUsed"), "it is seen")

@@ -15,9 +15,8 @@ from msgspec.json import Decoder
 from fsm.backoff import Backoff
 from orchestrator.kube.api import client, informer
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.api.informer import Informer
+from orchestrator.kube.api.informer import Informer, WatchSchedule
 from orchestrator.kube.api.resources import POOLS, Object
-from orchestrator.kube.api.watch_schedule import WatchSchedule
 from tests.agents.fakes import RealClock
 from tests.kubernetes.fake_api import refusal, serving
 from tests.waiting import eventually

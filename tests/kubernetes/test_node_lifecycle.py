@@ -8,15 +8,15 @@ import pytest
 from fsm.records import EdgeGatewaySpec
 from fsm.records.cluster import MAX_HOST_BACKENDS, Backend, PodTarget
 from orchestrator.kube.inputs.endpoints import Endpoint
-from orchestrator.kube.inputs.node_addresses import address_problems
-from orchestrator.kube.inputs.node_lifecycle import (
+from orchestrator.kube.inputs.nodes import (
     EXCLUDE_LABEL,
     NOT_READY_S,
     SAMPLE_INTERVAL_S,
     ClusterNode,
     NodeLifecycle,
+    address_problems,
+    sample_pods,
 )
-from orchestrator.kube.inputs.pod_sample import sample
 from orchestrator.manifests.loader import Intent
 from tests.leader.model import WEB
 
@@ -69,18 +69,18 @@ def test_a_rejected_edit_of_the_edge_gateway_does_not_block_a_cordon() -> None:
 def test_pod_sample_is_small_stable_and_prefers_other_nodes() -> None:
     nodes = ("gw-a", "w-1", "w-2", "w-3", "w-4", "w-5")
     ready = [Endpoint(f"10.244.{n}.{i}", node, port=80) for n, node in enumerate(nodes) for i in (5, 6, 7)]
-    first = sample([*ready, Endpoint("fd10:244::5", "gw-a")], (), GROUP.gateways)
+    first = sample_pods([*ready, Endpoint("fd10:244::5", "gw-a")], (), GROUP.gateways)
     assert [pod.node for pod in first] == ["w-1", "w-1", "w-2", "w-2", "w-3", "w-3", "w-4", "w-4", "gw-a"]
     newcomers = [Endpoint("10.244.1.2", "w-1", port=80), Endpoint("10.244.9.2", "w-0", port=80)]
-    assert sample([*newcomers, *ready], first, GROUP.gateways) == first[:-1]
-    without_one = sample([each for each in ready if each.address != "10.244.1.5"], first, GROUP.gateways)
+    assert sample_pods([*newcomers, *ready], first, GROUP.gateways) == first[:-1]
+    without_one = sample_pods([each for each in ready if each.address != "10.244.1.5"], first, GROUP.gateways)
     assert set(without_one) - set(first) == {PodTarget("10.244.1.7", "w-1", 80)}
 
 
 def test_pod_probe_sample_skips_invalid_addresses_and_prefers_endpoints_with_a_tcp_port() -> None:
     invalid = [Endpoint(address, "w-1") for address in ("127.0.0.1", "fe80::1", "224.0.0.1", "shop.example.org")]
     both = [Endpoint("10.244.1.5", "w-1"), Endpoint("10.244.1.5", "w-1", port=80), Endpoint("10.0.0.9")]
-    assert sample([*invalid, *both], (), ()) == (PodTarget("10.244.1.5", "w-1", 80),)
+    assert sample_pods([*invalid, *both], (), ()) == (PodTarget("10.244.1.5", "w-1", 80),)
 
 
 def test_pod_probe_sample_updates_are_rate_limited_and_skipped_while_endpoints_are_unknown() -> None:

@@ -21,8 +21,7 @@ from fsm.records.services import PoolServices
 from orchestrator.edge import service_probes
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.inputs.missed_pods import MissedPods
-from orchestrator.kube.inputs.node_lifecycle import ClusterNode
-from orchestrator.kube.inputs.pod_network import CiliumNode, addresses_beside
+from orchestrator.kube.inputs.nodes import CiliumNode, ClusterNode, addresses_beside
 from orchestrator.kube.inputs.service_targets import Candidates, TargetSelector
 from orchestrator.kube.inputs.source_policies import SourcePolicies, read_policy
 from orchestrator.kube.services.in_use import AddressesInUse

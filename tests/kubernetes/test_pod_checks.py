@@ -10,7 +10,8 @@ from fsm.records import NodeReport, TunnelConfig
 from fsm.records.cluster import Backend, ClusterReport, PodTarget
 from fsm.records.replacement import Replacement, ReplacementReport
 from orchestrator.kube.api.resources import PEERS
-from orchestrator.kube.inputs import missed_pods, node_lifecycle
+from orchestrator.kube.inputs import missed_pods
+from orchestrator.kube.inputs import nodes as inputs_nodes
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import OURS, Operator, query_orchestrator
 from tests.kubernetes.test_existing_cluster import nodes, operator, owned_by  # noqa: F401 - fixtures
@@ -52,7 +53,7 @@ async def test_pool_leaves_a_gateway_that_cannot_reach_pods_and_returns_only_as_
     def probed() -> object:
         return world.read(KEYS.desired("node", "gw-a", "group", "group"), TunnelConfig).pods
 
-    monkeypatch.setattr(node_lifecycle, "SAMPLE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(inputs_nodes, "SAMPLE_INTERVAL_S", 0.0)
     await operator.serving()
     await operator.serve("192.0.2.10")
     await eventually(lambda: probed() == (PodTarget(POD, "worker", 8080),), "the gateways know the pod")
@@ -109,7 +110,7 @@ async def test_gateways_learn_a_ciliumnodes_address_and_which_silent_pod_no_poli
         added = [{"op": "add", "path": "/endpoints/-", "value": {"addresses": [sibling.address], "nodeName": "gw-b"}}]
         cluster.kubectl("patch", "endpointslice/probed", "-n", OURS.namespace, "--type=json", "-p", json.dumps(added))
 
-    monkeypatch.setattr(node_lifecycle, "SAMPLE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(inputs_nodes, "SAMPLE_INTERVAL_S", 0.0)
     monkeypatch.setattr(missed_pods, "UNEVEN_AFTER_S", 0.0)
     try:
         await asyncio.to_thread(install_cilium)
@@ -131,7 +132,7 @@ async def test_a_pod_is_excused_where_a_policy_can_tell_the_probe_from_clients(c
         key = KEYS.desired("node", "gw-a", "group", "group")
         await eventually(lambda: world.read(key, TunnelConfig).pods == (pod,), f"the target is {pod}")
 
-    monkeypatch.setattr(node_lifecycle, "SAMPLE_INTERVAL_S", 0.0)
+    monkeypatch.setattr(inputs_nodes, "SAMPLE_INTERVAL_S", 0.0)
     await operator.serving()
     await operator.serve("192.0.2.10")
     # The results alternate, so that each step has to change the target.

@@ -22,7 +22,7 @@ from orchestrator.kube.metallb.address_ranges import (
     reserved_prefixes,
 )
 from orchestrator.kube.services.in_use import AddressesInUse
-from orchestrator.kube.services.released_addresses import MAX_RELEASED, ReleasedAddresses
+from orchestrator.kube.services.retention import MAX_RELEASED, ReleasedAddresses
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service
 from orchestrator.kube.services.service_annotations import annotations, pending_reason
 from orchestrator.kube.status import service_patches

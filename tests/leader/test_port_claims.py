@@ -9,7 +9,7 @@ from fsm.records.claims import Claim
 from fsm.records.forwarding import PortMapping
 from fsm.records.services import PoolServices, PortClaim, PortRange
 from orchestrator.kube.api.resources import BasicMetadata
-from orchestrator.kube.services.kept_ports import KeptPorts
+from orchestrator.kube.services.claims import KeptPorts
 from orchestrator.kube.services.port_claims import PoolMember, assign, excess_port_reasons
 from orchestrator.kube.services.service import Service
 

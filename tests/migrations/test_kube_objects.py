@@ -13,7 +13,7 @@ from orchestrator.kube.services.service import (
     POOL_ANNOTATION,
     read_service,
 )
-from orchestrator.kube.status.assignments import dated_assignment
+from orchestrator.kube.status.egress_status import dated_assignment
 from tests.kubernetes.test_address_keeper import OLD
 from tests.kubernetes.test_service_claims import Leader
 

@@ -111,7 +111,7 @@ def test_the_sbom_names_the_parts_that_the_build_changes(machine: SystemdMachine
 
 def test_the_kubernetes_client_loads_without_its_generated_models(machine: SystemdMachine) -> None:
     assert machine.run("find", "/usr/lib/bgplb", "-name", "v1_pod.*", "-o", "-name", "core_v1_api.*") == ""
-    machine.run("/usr/lib/bgplb/bin/python3", "-c", "from orchestrator.kube.api import client, credentials")
+    machine.run("/usr/lib/bgplb/bin/python3", "-c", "from orchestrator.kube.api import client")
 
 
 def test_the_pages_that_messages_cite_are_installed(machine: SystemdMachine) -> None:

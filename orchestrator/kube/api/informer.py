@@ -1,10 +1,12 @@
-"""An informer: caches all Kubernetes objects of one kind with a paginated list followed by a resumable watch.
+"""Caches all Kubernetes objects of one kind with a paginated list and a resumable watch, or lists them only once.
 
 It reads objects of any size. The API server limits that, by default to 1.5 MiB, and tells whoever sends a larger one.
 """
 
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass, field
+from math import ceil, inf
 from typing import NoReturn, Protocol
 
 import msgspec
@@ -15,7 +17,6 @@ from fsm.backoff import Backoff
 from fsm.ports import Clock
 from orchestrator.kube.api.client import Api, ApiError, ErrorBody, TooLarge
 from orchestrator.kube.api.resources import BasicMetadata, Resource
-from orchestrator.kube.api.watch_schedule import WatchSchedule
 from orchestrator.tasks.main_loops import main_loop
 
 PAGE_SIZE = 250
@@ -268,3 +269,84 @@ def _resource_version(obj: HasMetadata) -> int:
     """The resourceVersion as an integer. A non-numeric version cannot be compared and counts as newest."""
     version = obj.metadata.resource_version
     return int(version) if version.isdigit() else 2**63
+
+
+CATCH_UP_S = 1
+"""The length of the watch between an interruption and the list."""
+MIN_LIST_INTERVAL_S = 5.0
+MIN_TIMEOUT_S = 3
+EARLY_S, LATE_S = 0.25, 5.0
+"""How much earlier or later than expected a watch may end."""
+
+
+class WatchSchedule:
+    """Decides how long an informer's next watch lasts, and when it must list again.
+
+    The schedule of one informer, whose watches last at most `timeout_s`.
+
+    A resourceVersion does not show that the cluster's etcd was restored: the API server accepts a watch from a future
+    version, and later uses the same numbers for other changes. But a restore restarts the API server, so the cache is
+    trusted only while each watch ends at the requested time. After any other end, a short watch first collects the
+    missed events, because a list cannot tell a deleted object from a lost one. A list follows.
+    """
+
+    def __init__(self, timeout_s: int) -> None:
+        self._timeout_s = self._requested_s = timeout_s
+        self.interrupted = False
+        self._started_s = self._relisted_s = self._cut_after_s = -inf
+        self.needs_list = False
+
+    def start(self, now_s: float) -> int:
+        """Note that a watch is being requested, and return its timeout in seconds."""
+        self._started_s, self._requested_s = now_s, self._timeout_s
+        if self.interrupted:
+            self._requested_s = ceil(max(CATCH_UP_S, self._relisted_s + MIN_LIST_INTERVAL_S - now_s))
+        return self._requested_s
+
+    def ended(self, now_s: float) -> None:
+        """Note the end of a watch that the server had accepted, with or without an error."""
+        lasted_s = now_s - self._started_s
+        if self.interrupted:
+            self.needs_list = now_s >= self._relisted_s + MIN_LIST_INTERVAL_S
+        elif -EARLY_S <= lasted_s - self._requested_s <= LATE_S:
+            self._cut_after_s = -inf
+        else:
+            self.interrupted = True
+            # A load balancer's idle timeout would otherwise cause a list each time.
+            if abs(lasted_s - self._cut_after_s) < 1.0 and lasted_s * 0.8 >= MIN_TIMEOUT_S:
+                self._timeout_s = min(self._timeout_s, int(lasted_s * 0.8))
+            self._cut_after_s = lasted_s
+
+    def failed(self) -> None:
+        """Note that a request or its connection failed."""
+        self.interrupted = True
+
+    def listed(self, now_s: float) -> None:
+        if self.needs_list:
+            self._relisted_s = now_s
+        self.interrupted = self.needs_list = False
+
+
+@dataclass(frozen=True, slots=True)
+class Lister:
+    """Lists Kubernetes objects once, without watching them.
+
+    Treats a kind that the cluster does not have as empty, and adds it to `missing`.
+    """
+
+    api: Api
+    clock: Clock
+    missing: set[Resource] = field(default_factory=set)
+
+    async def read[T: HasMetadata](
+        self, resource: Resource, decode: Callable[[bytes | msgspec.Raw], T], selector: str = "", labels: str = ""
+    ) -> list[T]:
+        """Return the objects that match the field and label selectors. Raises ApiError."""
+        informer = Informer(self.api, resource, decode, self.clock, lambda *_: None, selector=selector, labels=labels)
+        try:
+            await informer.relist()
+        except ApiError as error:
+            if error.code != 404:
+                raise
+            self.missing.add(resource)
+        return list(informer.objects.values())

@@ -16,9 +16,9 @@ from fsm.records.services import LocalService, PoolServices
 from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.inputs.endpoints import Endpoint
-from orchestrator.kube.inputs.proxied import is_proxied
+from orchestrator.kube.inputs.service_targets import is_proxied
+from orchestrator.kube.services.claims import KeptPorts
 from orchestrator.kube.services.in_use import AddressesInUse
-from orchestrator.kube.services.kept_ports import KeptPorts
 from orchestrator.kube.services.outbound import PodView, assign_sources
 from orchestrator.kube.services.port_claims import Assignment, PoolMember, assign, excess_port_reasons
 from orchestrator.kube.services.service import MAX_PORTS, Service

@@ -12,7 +12,6 @@ from fsm.records.service_probes import INTERVAL_S, MAX_TARGETS, MAX_WATCHED, Dou
 from fsm.records.services import MAX_IN_USE, PoolServices
 from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.inputs.endpoints import Endpoint
-from orchestrator.kube.inputs.proxied import is_proxied
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.service import Service
 
@@ -178,3 +177,12 @@ def _targets(service: Service, address: str, gateways: Collection[str], cluster:
         target = replace(target, policy_filter=f"{policies:x}", policy_gateways=hosts)
     for port in islice((port for protocol, port in service.ports if protocol == "tcp"), MAX_TARGETS):
         yield replace(target, port=port, doubt=str(doubt))
+
+
+_CILIUM_PLACEHOLDER = "192.192.192.192"
+"""The endpoint that most versions of Cilium give a Gateway or an Ingress. Nothing is ever sent to it."""
+
+
+def is_proxied(service: Service, endpoints: Sequence[Endpoint]) -> bool:
+    """Return whether the Service is one that Cilium's proxy serves on every node."""
+    return all(each.address == _CILIUM_PLACEHOLDER for each in endpoints) if endpoints else service.cilium_proxy

@@ -7,12 +7,12 @@ from functools import partial
 
 from fsm.records import PoolSpec
 from orchestrator.kube.api.resources import Json, Object
-from orchestrator.kube.metallb.offers import offered
+from orchestrator.kube.metallb.address_ranges import offered
 from orchestrator.kube.services import retention, service_annotations
 from orchestrator.kube.services.claims import ServiceClaims
 from orchestrator.kube.services.handover import Handover
 from orchestrator.kube.services.in_use import AddressesInUse
-from orchestrator.kube.services.released_addresses import MAX_RELEASED, ReleasedAddresses, read_entries
+from orchestrator.kube.services.retention import MAX_RELEASED, ReleasedAddresses, read_entries
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, ANNOTATION_MANAGER, METALLB_ANNOTATION, Service
 from orchestrator.kube.status import patches, service_patches
 from orchestrator.kube.status.pools import RESERVED_SUFFIX

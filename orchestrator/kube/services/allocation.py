@@ -8,29 +8,27 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
+from fsm.backoff import Backoff
 from fsm.ports import Clock
 from fsm.records import PoolSpec
+from fsm.text import name_list
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import EVENTS, SERVICES, Json, Object
 from orchestrator.kube.api.workqueue import WorkItem, WorkQueue
-from orchestrator.kube.metallb.address_ranges import free_count
-from orchestrator.kube.metallb.classes import with_class_advice
-from orchestrator.kube.metallb.offers import Offer
+from orchestrator.kube.metallb.address_ranges import Offer, free_count
+from orchestrator.kube.metallb.classes import RECOMMENDED_CLASS, with_class_advice
 from orchestrator.kube.services import service_annotations
 from orchestrator.kube.services.address_keeper import AddressKeeper
-from orchestrator.kube.services.claim_sync import ClaimSync
-from orchestrator.kube.services.external_ips import ExternalIPs, read_external_ips
-from orchestrator.kube.services.in_use import AddressesInUse
-from orchestrator.kube.services.pool_hint import asks_for_nothing, may_be_metallbs, pool_hint
-from orchestrator.kube.services.released_addresses import ReleasedAddresses
-from orchestrator.kube.services.rewrites import Rewrites
+from orchestrator.kube.services.handover import ClaimSync
+from orchestrator.kube.services.in_use import AddressesInUse, ExternalIPs, Trespassers, read_external_ips
+from orchestrator.kube.services.retention import ReleasedAddresses, is_surely_admitted
 from orchestrator.kube.services.service import ANNOTATION_MANAGER, POOL_ANNOTATION, Served, Service, read_service
 from orchestrator.kube.services.service import SERVED as SERVED_CONDITION
 from orchestrator.kube.services.service import WAITING as WAITING_CONDITION
-from orchestrator.kube.services.trespassers import Trespassers
 from orchestrator.kube.status import patches, service_patches
 from orchestrator.kube.status.events import event
+from orchestrator.kube.status.patches import Write
 from orchestrator.process.clock import iso
 from orchestrator.store.claims import ClaimBook
 
@@ -417,3 +415,62 @@ def _dependencies(service: Service | None) -> tuple[str, ...]:
     if service is None or not service.pool:
         return ()
     return (service.pool, *(set(service.asked) - service.addresses))
+
+
+def asks_for_nothing(service: Service) -> bool:
+    """Whether the Service is pending, and names neither a pool nor an address."""
+    return not (service.has_ingress or service.pool or service.requested_pool or service.asked)
+
+
+def may_be_metallbs(service: Service, served_class: str | None, services: Iterable[Service]) -> bool:
+    """Whether the Service is left to MetalLB. `served_class` is MetalLB's, or None until a Service has shown it."""
+    if served_class is not None:
+        return service.balancer == served_class
+    is_taken = any(each.has_ingress and each.balancer == service.balancer for each in services)
+    return service.balancer in ("", RECOMMENDED_CLASS) and not is_taken
+
+
+def pool_hint(service: Service, pools: Iterable[PoolSpec], annotation: str) -> str:
+    """Return the advice, or "" if the annotation would not help. It names only pools that the Service may use.
+
+    MetalLB only says "no available IPs" then, however many are free.
+    """
+    usable = [pool for pool in pools if not pool.deleted and not pool.locator and is_surely_admitted(service, pool)]
+    if not usable or any(pool.auto_assign for pool in usable):
+        return ""
+    names = name_list(pool.name for pool in usable)
+    return f"to get an address from bgplb, name an EIPPool in the annotation {annotation}; available: {names}"
+
+
+REWRITE_PAUSE_S = Backoff(0.1, 60.0)
+
+
+@dataclass(frozen=True, slots=True)
+class _Sent:
+    write: Write
+    at_s: float
+    pause_s: float
+
+
+class Rewrites:
+    """Slows down a write that another controller keeps undoing, as operators do that remove unknown annotations.
+
+    The last write to each object. The pause before the same write is sent again doubles with each repetition.
+    """
+
+    def __init__(self) -> None:
+        self._by_uid: dict[str, _Sent] = {}
+
+    def record(self, write: Write, now_s: float) -> None:
+        last = self._by_uid.get(write.uid)
+        pause_s = (
+            REWRITE_PAUSE_S.after(last.pause_s) if last is not None and last.write == write else REWRITE_PAUSE_S.first
+        )
+        self._by_uid[write.uid] = _Sent(write, now_s, pause_s)
+
+    def delay_s(self, write: Write, now_s: float) -> float:
+        last = self._by_uid.get(write.uid)
+        return max(last.at_s + last.pause_s - now_s, 0.0) if last is not None and last.write == write else 0.0
+
+    def forget(self, uid: str) -> None:
+        self._by_uid.pop(uid, None)

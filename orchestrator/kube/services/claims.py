@@ -11,7 +11,7 @@
 A Service in service is never evicted. Only an *intruder* is, to which MetalLB has just given a claimed address.
 """
 
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import chain
 
@@ -23,8 +23,7 @@ from fsm.records.claims import SERVING_KINDS, Claim, expires_ms, release_command
 from orchestrator.kube.api.resources import Object
 from orchestrator.kube.services import retention
 from orchestrator.kube.services.in_use import AddressesInUse
-from orchestrator.kube.services.kept_ports import ports_to_keep
-from orchestrator.kube.services.released_addresses import MAX_RELEASED, ReleasedAddresses
+from orchestrator.kube.services.retention import MAX_RELEASED, ReleasedAddresses
 from orchestrator.kube.services.service import Service
 from orchestrator.process.clock import iso
 from orchestrator.store.claims import ClaimBook
@@ -301,3 +300,39 @@ def _version(service: Service) -> int:
 
 def _is_older(service: Service, claim: Claim) -> bool:
     return _version(service) < claim.version if service.metadata.uid == claim.uid else service.created < claim.created
+
+
+Port = tuple[str, str, int]
+"""(EdgeGateway, protocol, port). A port has one holder for both IP versions."""
+
+
+def holdings(pools: Iterable[PoolSpec]) -> set[tuple[str, Port]]:
+    """Return the Services that have shared ports, with each port."""
+    claims = ((pool, claim) for pool in pools if pool.services is not None for claim in pool.services.claims)
+    return {(claim.service, (pool.gateway_ref, claim.mapping.protocol, claim.mapping.port)) for pool, claim in claims}
+
+
+def ports_to_keep(key: str, pool: PoolSpec, services: Iterable[Service]) -> tuple[Port, ...]:
+    """Return the Service's ports in the stored pool, except those that went to others after etcd's backup."""
+    if not (ports := sorted(port for holder, port in holdings([pool]) if holder == key)):
+        return ()
+    public = (x for x in services if x.addresses and x.served and x.served.address and x.served.reason != "PortTaken")
+    in_service = {port for each in public if each.key != key for port in each.ports}
+    return tuple(port for port in ports if port[1:] not in in_service)
+
+
+class KeptPorts:
+    """Keeps a vanished Service's ports of the edges' own address, which are all that its clients know of it. No I/O."""
+
+    def __init__(self) -> None:
+        self.withheld: dict[Port, str] = {}
+        """The vanished Service of each port."""
+        self.preferred: set[tuple[str, Port]] = set()
+        """These outlast the claims, which end when a Service has its address, until etcd has a holder for the port."""
+
+    def update(self, vanished: Mapping[str, Claim], stored: Iterable[PoolSpec]) -> None:
+        self.withheld = {port: owner.partition("/")[2] for owner, claim in vanished.items() for port in claim.ports}
+        if self.preferred:
+            held = {port for _, port in holdings(stored)}
+            self.preferred = {each for each in self.preferred if each[1] not in held}
+        self.preferred |= {(key, port) for port, key in self.withheld.items()}

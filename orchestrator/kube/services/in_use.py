@@ -1,12 +1,18 @@
-"""Tracks the addresses that Services use: those assigned to them, and those that they list in `spec.externalIPs`."""
+"""Tracks the addresses that Services use: those assigned to them, and those that they list in `spec.externalIPs`.
+
+Services of every type may have `spec.externalIPs`, and MetalLB knows nothing of them.
+"""
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Collection, Iterator
 from ipaddress import ip_address
 
+import msgspec
+from msgspec.structs import replace as edited
+
 from fsm.overlap import Span, span
-from orchestrator.kube.services.external_ips import ExternalIPs
-from orchestrator.kube.services.service import Service
+from orchestrator.kube.api.resources import BasicMetadata
+from orchestrator.kube.services.service import MAX_PORTS, Service, valid_addresses
 
 
 class _Index:
@@ -149,3 +155,93 @@ def format_address(version: int, number: int) -> str:
 
 def _number(address: str) -> tuple[int, int]:
     return span(address)[:2]
+
+
+MAX_EXTERNAL_IPS = 256
+"""The maximum number of addresses read per Service."""
+
+
+class ExternalIPs(msgspec.Struct, frozen=True):
+    """The part of any Service that concerns its `spec.externalIPs`."""
+
+    metadata: BasicMetadata = BasicMetadata()
+    addresses: frozenset[str] = frozenset()
+    ports: frozenset[tuple[str, int]] = frozenset()
+    """As in `Service`; empty without addresses."""
+
+    @property
+    def key(self) -> str:
+        """NAMESPACE/NAME"""
+        return f"{self.metadata.namespace}/{self.metadata.name}"
+
+
+class _Port(msgspec.Struct, frozen=True, gc=False):
+    protocol: str = "TCP"
+    port: int = 0
+
+
+class _Spec(msgspec.Struct, frozen=True):
+    addresses: list[str] = msgspec.field(name="externalIPs", default=[])
+    ports: list[_Port] = []
+
+
+class _RawService(msgspec.Struct, frozen=True):
+    metadata: BasicMetadata = BasicMetadata()
+    spec: _Spec = _Spec()
+
+
+_decode = msgspec.json.Decoder(_RawService).decode
+
+
+def read_external_ips(data: bytes | msgspec.Raw) -> ExternalIPs:
+    """Parse a Service from the API server's JSON. Raises msgspec.MsgspecError."""
+    raw = _decode(data)
+    if not (addresses := frozenset(valid_addresses(raw.spec.addresses[:MAX_EXTERNAL_IPS]))):
+        return ExternalIPs(raw.metadata)
+    ports = frozenset((each.protocol.lower(), each.port) for each in raw.spec.ports[:MAX_PORTS])
+    return ExternalIPs(raw.metadata, addresses, ports)
+
+
+EVICTION_LIMIT_S = 10.0
+"""After this time clients may know the address, so the Service keeps it."""
+
+
+class Trespassers:
+    """Notices a Service to which MetalLB gave an address of another's `spec.externalIPs` before bgplb withheld it.
+
+    Such a *trespasser* counts as pending. Its address is therefore withheld and not pinned, and MetalLB assigns
+    another.
+    """
+
+    def __init__(self, used: AddressesInUse) -> None:
+        self._used = used
+        self._by_key: dict[str, tuple[frozenset[str], float]] = {}
+        """The addresses of each trespasser, and until when it may lose them."""
+
+    def observe(self, old: Service, new: Service, previous: Collection[str], now_s: float) -> None:
+        """Judge a change of a Service, before `used` knows of it. It may return to its `previous` addresses."""
+        unasked = new.addresses.difference(new.asked, previous)
+        if not old.addresses and any(self._is_anothers(address, new.key) for address in unasked):
+            self._by_key.setdefault(new.key, (new.addresses, now_s + EVICTION_LIMIT_S))
+
+    def _is_anothers(self, address: str, key: str) -> bool:
+        return self._used.is_withheld(address) and key not in self._used.listers(address)
+
+    def visible(self, service: Service | None) -> Service | None:
+        """Return the Service as the controller treats it."""
+        if service is None or service.key not in self._by_key:
+            return service
+        addresses, _ = self._by_key[service.key]
+        return edited(service, addresses=frozenset()) if service.addresses == addresses else service
+
+    def forget_unless(self, key: str, addresses: frozenset[str]) -> None:
+        """Forget a trespasser whose addresses are now other than those that made it one."""
+        if key in self._by_key and self._by_key[key][0] != addresses:
+            del self._by_key[key]
+
+    def remaining_s(self, key: str, now_s: float) -> float | None:
+        """Return how much longer the Service may be evicted, or None if it is no trespasser."""
+        return self._by_key[key][1] - now_s if key in self._by_key else None
+
+    def tolerate(self, key: str) -> None:
+        del self._by_key[key]

@@ -8,7 +8,7 @@ from fsm.records.claims import release_command
 from fsm.records.forwarding import PortMapping, format_ports
 from fsm.records.services import PortClaim
 from fsm.text import name_list
-from orchestrator.kube.services.kept_ports import KeptPorts, Port, holdings
+from orchestrator.kube.services.claims import KeptPorts, Port, holdings
 from orchestrator.kube.services.service import MAX_PORTS, Service
 from orchestrator.kube.services.service_annotations import Reason
 

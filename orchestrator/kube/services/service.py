@@ -4,18 +4,63 @@ The API server allows 256 KiB of annotations and tens of thousands of ports, lab
 package sees Services only through `read_service`.
 """
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from functools import cache, lru_cache
+from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import cast
 from zlib import crc32
 
 import msgspec
 
+from dataplane.range_text import address_number
 from fsm.records.service_probes import INTERVAL_S, MAX_INTERVAL_S
 from orchestrator.kube.api.resources import BasicMetadata
-from orchestrator.kube.services.assigned import ADDRESS_CHANGED, valid_addresses
-from orchestrator.kube.services.source_ranges import CHECK_SOURCES, UNSPECIFIED, admitted_sources
 from orchestrator.manifests.manifests import GROUP
+
+ADDRESS_CHANGED = f"{GROUP}/AddressChanged"
+"""The type of the condition that says why a Service does not have its previous address."""
+
+
+def valid_addresses(texts: Iterable[str]) -> Iterator[str]:
+    """Yield the valid IP addresses among `texts`, in canonical form."""
+    for text in filter(None, texts):  # most Services request no address
+        try:
+            yield str(ip_address(text.strip()))
+        except ValueError:
+            continue
+
+
+Address = IPv4Address | IPv6Address
+
+CHECK_SOURCES: tuple[Address, ...] = (IPv4Address("169.254.77.2"), IPv6Address("fd62:6770:6c62::2"))
+UNSPECIFIED: tuple[Address, ...] = (IPv4Address(0), IPv6Address(0))
+"""The source that Calico's eBPF data plane sees within connect()."""
+
+_SOURCES = (*CHECK_SOURCES, *UNSPECIFIED)
+_SOURCES_BY_VERSION = {
+    version: [(int(each), each.max_prefixlen, each) for each in _SOURCES if each.version == version]
+    for version in (4, 6)
+}
+
+
+def admitted_sources(ranges: Iterable[str]) -> set[Address]:
+    """Return those of `CHECK_SOURCES` and `UNSPECIFIED` that are in one of the ranges. Invalid ranges admit nothing.
+
+    A Service can have 80,000 ranges, for which `ipaddress` would hold up the leader several times as long.
+    """
+    admitted: set[Address] = set()
+    for text in ranges:
+        address, _, length = text.partition("/")
+        version = 6 if ":" in address else 4
+        try:
+            network, prefix_bits = address_number(version, address), int(length)
+        except ValueError:
+            continue
+        for number, bits, source in _SOURCES_BY_VERSION[version]:
+            if 0 <= prefix_bits <= bits - (network ^ number).bit_length():
+                admitted.add(source)
+    return admitted
+
 
 POOL_ANNOTATION, METALLB_ANNOTATION = f"{GROUP}/eip-pool", "metallb.io/address-pool"
 ADDRESSES_ANNOTATION = "metallb.io/loadBalancerIPs"

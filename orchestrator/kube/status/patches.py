@@ -11,8 +11,7 @@ from orchestrator.kube.api.client import MANAGER
 from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, Json, Object, Resource
 from orchestrator.kube.inputs.end_requests import LABEL
 from orchestrator.kube.inputs.source import FINALIZER
-from orchestrator.kube.metallb.address_ranges import free_count, free_text
-from orchestrator.kube.metallb.offers import Offer, listed_last
+from orchestrator.kube.metallb.address_ranges import Offer, free_count, free_text, listed_last
 from orchestrator.kube.metallb.ownership import MANAGED_LABELS, is_managed
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import worker_status

@@ -4,8 +4,8 @@ from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 
 from orchestrator.kube.api.resources import SERVICES, Json
-from orchestrator.kube.services.assigned import ADDRESS_CHANGED
 from orchestrator.kube.services.service import (
+    ADDRESS_CHANGED,
     ADDRESSES_ANNOTATION,
     ANNOTATION_MANAGER,
     METALLB_ANNOTATION,

@@ -11,7 +11,7 @@ from fsm.ports import Clock
 from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.kube.api.client import Api
-from orchestrator.kube.api.listing import Lister
+from orchestrator.kube.api.informer import Lister
 from orchestrator.kube.api.resources import GROUPS, POOLS, SERVICES, Json, Metadata, Object, Resource
 from orchestrator.kube.metallb import advertisements
 from orchestrator.kube.services.allocation import LOAD_BALANCER_SELECTOR

@@ -1,20 +1,23 @@
-"""Derives from Kubernetes Nodes which gateways are in maintenance or NotReady, and which pods they probe.
+"""Reads Kubernetes Nodes: their addresses, which gateways are in maintenance or NotReady, and which pods they probe."""
 
-The result is stored with the EdgeGateway's spec in etcd, so it stays as it is while the API server is unreachable.
-"""
-
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from ipaddress import ip_address, ip_network
 from itertools import islice
 
 import msgspec
 
+from dataplane.probe.responder import ProbeNamespace
+from fsm.health import platform_settings as settings
+from fsm.health.cluster import Path, path_of
 from fsm.hold_down import HoldDown
-from fsm.records import EdgeGatewaySpec
+from fsm.pool.desired import tunnel_addresses, tunnel_ipv6_addresses
+from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.cluster import MAX_HOST_BACKENDS, Backend, PodTarget, is_pod_address
-from orchestrator.kube.api.resources import GROUPS, Metadata, Node
+from fsm.types import Feature
+from orchestrator.kube.api.resources import GROUPS, BasicMetadata, Metadata, Node, Resource
 from orchestrator.kube.inputs.endpoints import Endpoint
-from orchestrator.kube.inputs.pod_sample import PER_NODE, sample
 from orchestrator.manifests.loader import Intent
 
 EXCLUDE_LABEL = "node.kubernetes.io/exclude-from-external-load-balancers"
@@ -80,7 +83,10 @@ class ClusterNode(Node, frozen=True):
 
 @dataclass(slots=True)
 class NodeLifecycle:
-    """Records the state of the gateways' Nodes and pods in EdgeGateway specs. `node` looks up a cached Node."""
+    """Records the state of the gateways' Nodes and pods in EdgeGateway specs. `node` looks up a cached Node.
+
+    The result is stored with the EdgeGateway's spec in etcd, so it stays as it is while the API server is unreachable.
+    """
 
     node: Callable[[str], ClusterNode | None]
     endpoints: Callable[[], Sequence[Endpoint] | None] = lambda: None
@@ -115,10 +121,10 @@ class NodeLifecycle:
     def _targets(
         self, ready: Iterable[Endpoint], before: Iterable[PodTarget], gateways: Collection[str]
     ) -> tuple[PodTarget, ...]:
-        pods = sample(ready, [PodTarget(pod.address, pod.node, pod.port) for pod in before], gateways)
+        pods = sample_pods(ready, [PodTarget(pod.address, pod.node, pod.port) for pod in before], gateways)
         targets = {pod.address: self.marked(pod) for pod in pods}
         for pod in pods:
-            for address in islice(self.node_addresses(pod), PER_NODE):
+            for address in islice(self.node_addresses(pod), SAMPLED_PER_NODE):
                 targets.setdefault(address, PodTarget(address, pod.node, is_node=True))
         return tuple(targets.values())
 
@@ -180,3 +186,121 @@ class NodeLifecycle:
         known = {**stored.host_backends, **self._host_backends}
         group = replace(group, host_backends={name: known[name] for name in group.gateways if known.get(name)})
         return replace(group, cordoned=cordoned, nodes_not_ready=tuple(sorted(not_ready)), pods=pods)
+
+
+SAMPLED_NODES, SAMPLED_PER_NODE = 4, 2
+"""The sample's size for each address family. With two pods, one faulty pod does not discredit the path to its node."""
+
+
+def sample_pods(
+    endpoints: Iterable[Endpoint], before: Collection[PodTarget], gateways: Collection[str]
+) -> tuple[PodTarget, ...]:
+    """Return the pods to probe, keeping those from `before` that are still ready.
+
+    Nodes that are not `gateways` come first, because they show on whose side a path between two gateways is broken.
+
+    The choice is stable, because each change is written to etcd.
+    """
+    by_path: dict[Path, dict[str, PodTarget]] = {}
+    for each in endpoints:
+        if each.node and is_pod_address(each.address):
+            pod = PodTarget(each.address, each.node, each.port)
+            pods = by_path.setdefault(path_of(pod), {})
+            if pod in before or not pods.setdefault(pod.address, pod).port:  # a pod may serve several Services
+                pods[pod.address] = pod
+    sampled, chosen = set(map(path_of, before)), []
+    for family in (Feature.IPV4, Feature.IPV6):
+        ranked = sorted((p for p in by_path if p[1] == family), key=lambda p: (p[0] in gateways, p not in sampled, p))
+        for path in ranked[:SAMPLED_NODES]:
+            chosen += sorted(by_path[path].values(), key=lambda pod: (not pod.port, pod not in before, pod))[
+                :SAMPLED_PER_NODE
+            ]
+    return tuple(sorted(chosen))
+
+
+CILIUM_NODES = Resource("cilium.io/v2", "CiliumNode", "ciliumnodes")
+
+
+class _CiliumAddress(msgspec.Struct, frozen=True):
+    type: str = ""
+    ip: str = ""
+
+
+class _CiliumHealth(msgspec.Struct, frozen=True):
+    ipv4: str = ""
+    ipv6: str = ""
+
+
+class _CiliumSpec(msgspec.Struct, frozen=True):
+    addresses: tuple[_CiliumAddress, ...] = ()
+    health: _CiliumHealth = _CiliumHealth()
+
+
+class CiliumNode(msgspec.Struct, frozen=True):
+    """Has the addresses of a node's `cilium_host` and of its health endpoint."""
+
+    metadata: BasicMetadata = BasicMetadata()
+    spec: _CiliumSpec = _CiliumSpec()
+
+
+def addresses_beside(pod: str, node: ClusterNode | None, cilium: CiliumNode | None) -> list[str]:
+    """Return the addresses of the pod's node that share the path to it. A `hostNetwork` pod has none.
+
+    Packets take the same path to a node's own addresses in the pod network as to its pods, but no pod's network policy
+    applies. So they tell a policy from a broken overlay, also on a standby and while there are no clients.
+    """
+    if node is None or any(each.address == pod for each in node.status.addresses):
+        return []
+    return [each for each in _candidates(pod, node, cilium) if is_pod_address(each) and (":" in each) == (":" in pod)]
+
+
+def _candidates(pod: str, node: ClusterNode, cilium: CiliumNode | None) -> Iterator[str]:
+    found = node.metadata.annotations
+    if cilium is not None:
+        yield from (each.ip for each in cilium.spec.addresses if each.type == "CiliumInternalIP")
+        yield from (cilium.spec.health.ipv4, cilium.spec.health.ipv6)
+    elif (found.calico_ipv4 or found.calico_ipv6) and not (found.flannel_ipv4 or found.flannel_ipv6):
+        # Calico ignores podCIDRs, so their first addresses may be on any node.
+        yield from (found.calico_ipip, found.calico_vxlan_ipv4, found.calico_vxlan_ipv6)
+    else:
+        for cidr in node.spec.pod_cidrs:
+            with suppress(ValueError):
+                if ip_address(pod) in (network := ip_network(cidr)):
+                    yield from map(str, islice(network, 2))  # flannel's device, and the pods' bridge
+
+
+_RESPONDER = frozenset(cidr.partition("/")[0] for cidr in ProbeNamespace().with_ipv6().outside)
+
+
+def address_problems(
+    groups: Iterable[EdgeGatewaySpec], pools: Iterable[PoolSpec], node: Callable[[str], ClusterNode | None]
+) -> Iterator[str]:
+    """Yield a message, with the setting to change, for each program that has taken an address on a gateway.
+
+    A Node that publishes one of bgplb's addresses as its own cuts off its pods.
+    """
+    shared = _RESPONDER.union(address for pool in pools for address in pool.session_addresses)
+    for group in groups:
+        for name, slot in group.slots.items():
+            ours = set(_tunnel_addresses(group, slot))
+            for program, published, fix in published_addresses(node(name) or ClusterNode()):
+                addresses = {each.partition("/")[0] for each in published}
+                if taken := " and ".join(sorted(addresses & ours | addresses & shared)):
+                    yield f"{program} uses bgplb's {taken} as the address of Node {name}: {fix}"
+
+
+def _tunnel_addresses(group: EdgeGatewaySpec, slot: int) -> Iterator[str]:
+    for edge in group.edge_numbers.values():
+        ipv4 = tunnel_addresses(group, slot, edge)[1]
+        yield from (ipv4, tunnel_ipv6_addresses(group, slot, edge)[1])
+        if group.on_store_loss == "withdraw":
+            yield f"{ipv4.rpartition('.')[0]}.{254 - edge}"  # the tunnel's permanent second address
+
+
+def published_addresses(node: ClusterNode) -> Iterator[tuple[str, Iterable[str], str]]:
+    """Yield (program, the addresses that it has chosen, its setting)."""
+    chosen, is_talos = node.metadata.annotations, node.status.node_info.os_image.startswith("Talos")
+    yield "Calico", (chosen.calico_ipv4, chosen.calico_ipv6), settings.CALICO_NODE_ADDRESS
+    yield "flannel", (chosen.flannel_ipv4, chosen.flannel_ipv6), settings.FLANNEL_NODE_ADDRESS
+    fix = settings.TALOS_NODE_ADDRESS if is_talos else settings.KUBELET_NODE_ADDRESS
+    yield "the kubelet", (each.address for each in node.status.addresses), fix
