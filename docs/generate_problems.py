@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from fsm.problems import CONDITIONS, FAULTS, NOT_READY, PRECONDITIONS, REASONS, WARNINGS, Level, Problem, default_fix
-from orchestrator.status.symptoms import RETURNING, SYMPTOMS
+from orchestrator.status.shared_faults import RETURNING, SYMPTOMS
 
 FILE = Path(__file__).resolve().parent / "reference" / "problems.md"
 

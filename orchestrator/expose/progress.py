@@ -36,14 +36,20 @@ from orchestrator.client.environment import Environment, run_blocking
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.status import fetch_status
 from orchestrator.status import outside
-from orchestrator.status.document import EdgeStatus, FaultStatus, HostStatus, PoolStatus, PortRuleStatus, Status
+from orchestrator.status.document import (
+    EdgeStatus,
+    FaultStatus,
+    HostStatus,
+    NameStatus,
+    PoolStatus,
+    PortRuleStatus,
+    Status,
+)
 from orchestrator.status.host_reasons import gateway_problem
-from orchestrator.status.name_status import NameStatus
 from orchestrator.status.optional import is_off
 from orchestrator.status.problem_list import urgent_warnings
-from orchestrator.status.servers import is_gone
+from orchestrator.status.servers import is_gone, reaches_a_gateway
 from orchestrator.status.shards import by_shard, spread_notes
-from orchestrator.status.survival import reaches_a_gateway
 from orchestrator.status.verdict import UNCHECKED, UNPROVEN, verdict
 lazy from fsm.health.availability import blocks
 lazy from fsm.records import PathFault

@@ -7,7 +7,16 @@ decide on the codes beside them. A type that mirrors a record in `fsm.records` i
 from enum import StrEnum
 from typing import NotRequired, Required, TypedDict
 
-from orchestrator.status.name_status import NameStatus
+
+class NameStatus(TypedDict):
+    """A host name in a pool's forwards. `address` is the one that its owner uses, if it has one."""
+
+    name: str
+    ip_version: int
+    address: str | None
+    gateways: dict[str, str | None]
+    """The same for each live gateway that has looked it up."""
+
 
 SCHEMA = 1
 

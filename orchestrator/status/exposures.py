@@ -5,8 +5,14 @@ from collections.abc import Iterator, Sequence
 from fsm.overlap import intersects, span
 from fsm.records import PoolSpec
 from fsm.records.forwarding import format_ports
-from orchestrator.status.document import ForwardStatus, OutboundStatus, PoolStatus, PortRuleStatus, RawStatus
-from orchestrator.status.name_status import NameStatus
+from orchestrator.status.document import (
+    ForwardStatus,
+    NameStatus,
+    OutboundStatus,
+    PoolStatus,
+    PortRuleStatus,
+    RawStatus,
+)
 from orchestrator.status.names import address_of, with_address
 
 

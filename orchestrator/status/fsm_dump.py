@@ -33,11 +33,10 @@ from orchestrator.status.document import (
 from orchestrator.status.egress import dump_egress
 from orchestrator.status.exposures import outbound_sources
 from orchestrator.status.names import name_changes
-from orchestrator.status.outages import OutageReport
+from orchestrator.status.outages import OutageReport, service_changes
 from orchestrator.status.pools import edges_of, superseded, unreadable_pools
 from orchestrator.status.records import Reader
 from orchestrator.status.servers import dump_servers
-from orchestrator.status.service_history import service_changes
 from orchestrator.status.shards import shard_keys, spread_pools
 from orchestrator.status.sources import dump_source_changes
 from orchestrator.store.identity.generation import Meta

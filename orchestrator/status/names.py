@@ -4,8 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from orchestrator.process.clock import iso
-from orchestrator.status.document import PoolStatus
-from orchestrator.status.name_status import NameStatus
+from orchestrator.status.document import NameStatus, PoolStatus
 
 if TYPE_CHECKING:  # `bgplb status` starts without loading the records
     from fsm.health.names import Answers

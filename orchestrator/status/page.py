@@ -31,10 +31,9 @@ from orchestrator.status.fsm_dump import episodes
 from orchestrator.status.history import summaries, with_outages, with_shard_labels
 from orchestrator.status.host_reasons import gateway_problems
 from orchestrator.status.names import name_changes
-from orchestrator.status.outages import OutageReport
+from orchestrator.status.outages import OutageReport, service_changes
 from orchestrator.status.records import Reader
 from orchestrator.status.servers import dump_servers, server_stories
-from orchestrator.status.service_history import service_changes
 from orchestrator.status.shards import by_shard
 from orchestrator.status.sources import dump_source_changes, source_stories
 from orchestrator.status.verdict import displayed_states, pools_before_step, unconfirmed_pools, unserved_pools, verdict

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Any, cast
 
-from msgspec import to_builtins
+from msgspec import json, to_builtins
 
 from fsm.keys import MachineKey
 from fsm.records import (
@@ -11,6 +11,7 @@ from fsm.records import (
     PoolRecord,
     PoolSpec,
 )
+from fsm.records.forwarding import PortMapping
 from fsm.shards import selects
 from fsm.types import PROFILES
 from orchestrator.process.clock import iso
@@ -18,11 +19,11 @@ from orchestrator.status.availability import Availability
 from orchestrator.status.document import (
     MoveStatus,
     PoolStatus,
+    PortRuleStatus,
     RouteStatus,
     SupersededPlan,
 )
 from orchestrator.status.exposures import outbound_sources
-from orchestrator.status.mappings import mapping_status
 from orchestrator.status.records import Reader
 from orchestrator.store.port import KeyValue
 from orchestrator.store.schema.keys import Keys
@@ -103,3 +104,14 @@ def unreadable_pools(items: Mapping[str, KeyValue], keys: Keys, pool: str | None
     reader, prefix = Reader(items, keys), keys.prefix_of(MachineKey, "pool")
     stored = {key.removeprefix(prefix) for key in items if key.startswith(prefix)}
     return sorted(name for name in stored - reader.all(prefix, PoolRecord).keys() if selects(pool, name))
+
+
+def mapping_status(mapping: PortMapping) -> PortRuleStatus:
+    """Return a port mapping as the status document shows it.
+
+    Leaves out the lists and limits that the mapping does not have.
+    """
+    fields = json.decode(json.encode(mapping))
+    if not mapping.client_rate:
+        del fields["client_rate_period_s"]
+    return cast(PortRuleStatus, {name: value for name, value in fields.items() if value not in ([], 0)})

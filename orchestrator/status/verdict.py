@@ -48,10 +48,9 @@ from orchestrator.status.optional import as_if_on, is_off, pools_off, without_po
 from orchestrator.status.outside import UNPROVEN_NOTE, is_unproven_outside, is_unreached
 from orchestrator.status.problem_list import is_excused, problem_list, reported_reasons, with_acknowledged
 from orchestrator.status.reasons import SITE, Scope, gateway_scope, identified, problem_id, reason_for
-from orchestrator.status.servers import may_be_cut_off, member_scope, server_notes, with_server_reasons
+from orchestrator.status.servers import may_be_cut_off, member_scope, server_notes, survival, with_server_reasons
 from orchestrator.status.service_probe import is_unproven, service_probe_reasons
 from orchestrator.status.shards import by_shard, spread_notes
-from orchestrator.status.survival import survival
 from orchestrator.status.units import count, duration
 
 UNCHECKED = "unchecked"

@@ -22,8 +22,8 @@ from orchestrator.status.document import (
 )
 from orchestrator.status.duplicates import duplicate_problems
 from orchestrator.status.egress import egress_notes, summary, unchecked_nodes
+from orchestrator.status.exposure_warnings import hidden_client_warnings, open_pool_warnings, second_port_warnings
 from orchestrator.status.finishing import counted_remainders
-from orchestrator.status.hidden_clients import hidden_client_warnings
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.hosts import (
     daemon_status,
@@ -35,10 +35,8 @@ from orchestrator.status.hosts import (
 from orchestrator.status.lans import add_lans, lan_warnings, unknown_gateway_notes
 from orchestrator.status.mtu import too_big_notes
 from orchestrator.status.mute import acknowledgements, mute_notes
-from orchestrator.status.open_pools import open_pool_warnings
 from orchestrator.status.pools import pool_status, unreadable_pools
 from orchestrator.status.records import Reader
-from orchestrator.status.second_ports import second_port_warnings
 from orchestrator.status.shards import nest_shards
 from orchestrator.status.telemetry import add_telemetry
 from orchestrator.store.cache import StoreCache

@@ -11,7 +11,7 @@ from orchestrator.config.sections import Etcd
 from orchestrator.process.etcd_roles import INTERVAL_S, RoleEnforcement
 from orchestrator.site import preflight
 from orchestrator.status.host_warnings import add_host_warnings
-from orchestrator.status.upgrade_rules import site_state
+from orchestrator.status.turns import site_state
 from orchestrator.status.verdict import with_verdict
 from orchestrator.store.port import Unavailable
 from tests.cli.documents import gateway, pool, site

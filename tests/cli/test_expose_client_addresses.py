@@ -13,7 +13,7 @@ from orchestrator.client.errors import ExitCode
 from orchestrator.expose import progress, workflow
 from orchestrator.expose.progress import Outcome, State
 from orchestrator.manifests.digest import digest_of
-from orchestrator.status.hidden_clients import hidden_unasked
+from orchestrator.status.exposure_warnings import hidden_unasked
 from tests.cli.exposing import HOST, expose, files, pools, run
 from tests.cli.test_expose import folder
 from tests.host_step import HIDDEN, printed_steps

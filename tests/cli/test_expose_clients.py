@@ -11,7 +11,7 @@ from orchestrator.cli.main import app
 from orchestrator.client.errors import ExitCode
 from orchestrator.expose import progress, server, workflow
 from orchestrator.expose.progress import Outcome, State
-from orchestrator.status.mappings import mapping_status
+from orchestrator.status.pools import mapping_status
 from tests.cli.exposing import HOST, environment, expose, files, pools, run
 from tests.cli.test_expose import folder
 from tests.cli.test_expose_changes import invoke

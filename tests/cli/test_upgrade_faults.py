@@ -12,8 +12,7 @@ from orchestrator.site.upgrade import etcd_plan
 from orchestrator.site.upgrade.baseline import Baseline
 from orchestrator.site.upgrade.services import Step
 from orchestrator.site.upgrade.workflow import Options, run_steps
-from orchestrator.status.turns import Answer, Unfinished
-from orchestrator.status.upgrade_rules import SiteState, site_state
+from orchestrator.status.turns import Answer, SiteState, Unfinished, site_state
 from orchestrator.status.verdict import with_verdict
 from tests.cli.documents import edge, gateway, pool, site
 from tests.cli.test_upgrade import LeaderClock

@@ -7,8 +7,7 @@ import pytest
 from orchestrator.client.errors import ExitCode
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.upgrade.turn import Turn
-from orchestrator.status.turns import Answer, Unfinished
-from orchestrator.status.upgrade_rules import SiteState
+from orchestrator.status.turns import Answer, SiteState, Unfinished
 from tests.cli.fakes import NOON_MS
 from tests.destructive.host import refused
 

@@ -14,7 +14,7 @@ from orchestrator.kube.metallb.address_ranges import shrink
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.manifests.loader import Intent, ValidationCache, read_objects
 from orchestrator.manifests.rules import ObjectRef
-from orchestrator.status.open_pools import is_open
+from orchestrator.status.exposure_warnings import is_open
 
 FINALIZER = "networking.example.net/bgplb"
 """Blocks an object's deletion until it has been removed from etcd and the edges."""

@@ -18,8 +18,7 @@ from orchestrator.site.upgrade.baseline import Baseline
 from orchestrator.site.upgrade.old_daemons import Daemon, DaemonTooOld, refuse_old
 from orchestrator.site.waiting import wait_until
 from orchestrator.status.document import EtcdStatus, Status
-from orchestrator.status.turns import Answer, Unfinished, answer, answer_key, read_unfinished, ticket_key
-from orchestrator.status.upgrade_rules import SiteState
+from orchestrator.status.turns import Answer, SiteState, Unfinished, answer, answer_key, read_unfinished, ticket_key
 from orchestrator.status.verdict import with_verdict
 from orchestrator.store.port import LeaseLost, Store, StoreError
 from orchestrator.store.schema.keys import Keys
