@@ -6,22 +6,22 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import TYPE_CHECKING, Any, cast
 
-from fsm.records import TUNNEL_KNOWN, EgressReport, NodePoolReport, NodeReport
+from fsm.records import TUNNEL_KNOWN, EdgePoolReport, EdgeReport, EgressReport, NodePoolReport, NodeReport
 from fsm.records.host import HostWarning
 from fsm.records.telemetry import TrafficReport
 from fsm.types import Probe
+from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.build import package_field
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig, Etcd
-from orchestrator.daemons.agent_status import edge_status, etcd_problem, pool_statuses
 from orchestrator.daemons.metrics import tunnel_telemetry
 from orchestrator.monitor import local_status
 from orchestrator.monitor.clients.controller import ClientGuard
 from orchestrator.monitor.telemetry.traffic import TrafficCounters
 from orchestrator.process.admin import AdminServer
+from orchestrator.process.certificates import server_time
 from orchestrator.process.clock import wall_ms
 from orchestrator.process.process import VERSION
-from orchestrator.process.renewal_warnings import server_time
 from orchestrator.status.clients import add_clients
 from orchestrator.status.document import SCHEMA, RawStatus
 from orchestrator.status.host_warnings import add_host_warnings
@@ -32,6 +32,7 @@ from orchestrator.store.schema.records import decode
 if TYPE_CHECKING:  # an agent does not load the other role's controller
     from orchestrator.edge.controller import EdgePoolController
     from orchestrator.gateway.controller import GatewayPoolController
+
 
 _GATEWAY_CHECKS = frozenset(
     {TUNNEL_KNOWN, "bird", "foreign-marks", "ipvs-answers", "lan-address", "lan-reverse-path", "store-loss"}
@@ -112,3 +113,28 @@ def _compute_node(name: str, reports: Mapping[str, bytes], problems: list[str]) 
     status = local_status.gateway_status(name, None, {}, list(messages))
     status["machine"]["kind"], status["gateways"] = "compute", []
     return status
+
+
+UNRESPONSIVE_AFTER_S = 2.0
+"""Report etcd as unresponsive after this long, which is several missed heartbeats."""
+
+
+def etcd_problem(runtime: AgentRuntime) -> str:
+    age_s = runtime.store_session.heartbeat_age_s() if runtime.store_session is not None else None
+    if age_s is None:
+        return "etcd has not answered since this agent was started"
+    return f"etcd has not answered for {age_s:.0f} s" if age_s > UNRESPONSIVE_AFTER_S else ""
+
+
+def edge_status(
+    name: str, reports: Mapping[str, bytes], commands: Any, problems: list[str], independent: bool
+) -> RawStatus:
+    report = decode(reports["base"], EdgeReport) if "base" in reports else None
+    status = local_status.edge_status(name, report, pool_statuses(reports, EdgePoolReport), commands, problems)
+    if independent:
+        local_status.mark_independent(status, report, commands)
+    return status
+
+
+def pool_statuses(reports: Mapping[str, bytes], type_: type[Any]) -> dict[str, Any]:
+    return {key.removeprefix("pool/"): decode(data, type_) for key, data in reports.items() if key.startswith("pool/")}

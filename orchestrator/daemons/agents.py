@@ -32,7 +32,6 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig
 from orchestrator.daemons.agent_socket import agent_socket
 from orchestrator.daemons.duplicates import run_unless_duplicate
-from orchestrator.daemons.state_names import BACKEND_DEVICES, EDGE_FILTERS
 from orchestrator.edge.journal import journal_path
 from orchestrator.gateway.state import NODE_STATE
 from orchestrator.monitor.clients.controller import ClientGuard
@@ -42,12 +41,12 @@ from orchestrator.process import routing_state
 from orchestrator.process.admin_client import AdminError
 from orchestrator.process.clock import BootClock
 from orchestrator.process.container import gateway_pod
+from orchestrator.process.exposition import CallbackCollector
 from orchestrator.process.hardening import make_folder
 from orchestrator.process.host_warnings import HostMonitor
 from orchestrator.process.http import HttpServer, RouteHandler
 from orchestrator.process.instance import Instance
 from orchestrator.process.log import log_event
-from orchestrator.process.metric_families import CallbackCollector
 from orchestrator.process.network_lock import lock_network
 from orchestrator.process.process import new_id, tune_gc, wait_first
 from orchestrator.process.registry import common_metrics, conntrack_metrics
@@ -68,10 +67,15 @@ if TYPE_CHECKING:  # an agent does not load the other role's controller
     from orchestrator.edge.controller import EdgePoolController
     from orchestrator.gateway.controller import GatewayPoolController
 
+
 EDGE_STATE, EGRESS_STATE = "edge.json", "egress.json"
 BIRD_TIMEOUT_S = 1.0
 STATE_LOST = "the state on disk was damaged: leaving the kernel and BIRD unchanged until desired state arrives"
 """Logged after losing the state file. Nothing is pruned, and an edge waits for the leader to issue a higher epoch."""
+
+BACKEND_DEVICES = "backend-devices.json"
+EDGE_FILTERS = "filters.json"
+"""Only one agent writes this state file and `BACKEND_DEVICES`, but both need their paths."""
 
 
 @dataclass(slots=True)

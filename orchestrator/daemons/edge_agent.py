@@ -1,12 +1,14 @@
 """Assembles and runs the edge agent."""
 
+import asyncio
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 
 from birdctl.client import BirdClient
 from birdctl.commands import Bird
+from dataplane.host import atomic_file
 from dataplane.host.programs import run
 from dataplane.netlink.lookup import RouteLookup
 from dataplane.nft.arrivals import Arrivals
@@ -17,7 +19,7 @@ from dataplane.nft.open_flows import OpenFlows
 from dataplane.nft.routing_guard import GuardTable
 from dataplane.wireguard.keys import parking_key
 from fsm.numbers import DeviceGroup
-from fsm.records import AgentRecord
+from fsm.records import AgentRecord, EdgePoolReport, EdgeReport
 from fsm.records.finishing import KEEPS_CONNECTIONS
 from fsm.records.forwarding import PortMapping
 from fsm.shards import SHARDS_CAPABILITY
@@ -26,6 +28,7 @@ from orchestrator.agent.meter import Meter
 from orchestrator.agent.routing_guard import RoutingGuard
 from orchestrator.agent.tunnel_guard import TunnelGuard
 from orchestrator.config.edge_agent import EdgeAgentConfig
+from orchestrator.daemons.agent_socket import edge_status, etcd_problem, pool_statuses
 from orchestrator.daemons.agents import (
     BIRD_TIMEOUT_S,
     EDGE_STATE,
@@ -35,8 +38,7 @@ from orchestrator.daemons.agents import (
     saved_state,
     serve,
 )
-from orchestrator.daemons.edge_snapshots import EdgeSnapshots
-from orchestrator.daemons.metrics import edge_metrics_of
+from orchestrator.daemons.metrics import edge_metrics_of, tunnel_telemetry
 from orchestrator.edge.address_lists import AddressLists, ListGeneration
 from orchestrator.edge.backup_schedule import BackupSchedule
 from orchestrator.edge.closed import ClosedPrefixes
@@ -67,7 +69,11 @@ from orchestrator.process.host_warnings import HostMonitor
 from orchestrator.process.log import log_event
 from orchestrator.process.process import DONE, VERSION, shutdown_event
 from orchestrator.process.registry import registry_of
+from orchestrator.status.edge_snapshot import INTERVAL_S, EdgeSnapshot, snapshot_file
+from orchestrator.status.telemetry import add_local_telemetry
 from orchestrator.store.connect import certificate_expiry_ms, open_store
+from orchestrator.store.schema.records import decode, encode
+from orchestrator.tasks.periodic import Periodic
 
 ROUTE_LISTING_TIMEOUT_S = 5.0
 
@@ -206,3 +212,46 @@ def _edge_telemetry(
     return TrafficCounters(controller.runtime, meter, partial(_prefixes, controller)), TunnelMonitor(
         controller, bird, wall_ms, controller.runtime.pace, lines.source_of
     )
+
+
+_IDLE_INTERVAL_S = 10.0
+"""An agent wakes when it loses etcd."""
+
+
+class EdgeSnapshots(Controller):
+    """The edge controller that writes an `EdgeSnapshot` every second while one of several servers has no etcd."""
+
+    def __init__(self, config: EdgeAgentConfig, pools: EdgePoolController) -> None:
+        self._pools = pools
+        self._file = snapshot_file(config.run_dir, config.name)
+
+    async def run(self) -> None:
+        runtime = self._pools.runtime
+        async for _ in Periodic(runtime.clock, INTERVAL_S, runtime.pace, _IDLE_INTERVAL_S, background=True):
+            if self._pools.state.base.independent_edges and etcd_problem(runtime):
+                with suppress(OSError):  # the orchestrator then says that it knows nothing
+                    await self._write()
+
+    async def _write(self) -> None:
+        runtime = self._pools.runtime
+        prefix = runtime.keys.observed_prefix(runtime.role, runtime.name)
+        reports = runtime.store_session.reports.with_prefix(prefix) if runtime.store_session else {}
+        commands = self._pools.readings().fence.pools
+        problems = list(runtime.problems.messages())
+        tunnels = tunnel_telemetry(runtime)
+        now_s = runtime.clock.now()
+
+        def write() -> None:
+            status = add_local_telemetry(
+                edge_status(runtime.name, reports, commands, problems, True), {}, None, tunnels
+            )
+            edge = decode(reports["base"], EdgeReport)
+            snapshot = EdgeSnapshot(now_s, edge, pool_statuses(reports, EdgePoolReport), dict(status))
+            atomic_file.write(self._file, encode(snapshot), mode=0o644, durable=False)
+
+        if "base" in reports:
+            await asyncio.to_thread(write)
+
+    async def close(self) -> None:
+        with suppress(OSError):
+            self._file.unlink()

@@ -19,7 +19,7 @@ from orchestrator.leader.intent import IntentReconciler
 from orchestrator.manifests import shared
 from orchestrator.manifests.folder import POLL_MS, IntentFolder
 from orchestrator.manifests.loader import Intent, ParseCache, read_intent
-from orchestrator.manifests.secret_warnings import SECRET_WARNINGS_FILE
+from orchestrator.manifests.shared import SECRET_WARNINGS_FILE
 from orchestrator.process.process import wait_first
 from orchestrator.store.port import Change
 

@@ -22,7 +22,7 @@ from orchestrator.monitor.metrics import (
     node_metrics,
 )
 from orchestrator.monitor.telemetry.traffic import TrafficCounters
-from orchestrator.process.metric_families import Labels, in_batches
+from orchestrator.process.exposition import Labels, in_batches
 from orchestrator.store.schema.records import decode
 
 if TYPE_CHECKING:  # an agent does not load the other role's controller

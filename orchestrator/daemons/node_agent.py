@@ -50,6 +50,8 @@ from orchestrator.config.egress import Egress
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Etcd
 from orchestrator.daemons.agents import (
+    BACKEND_DEVICES,
+    EDGE_FILTERS,
     EGRESS_STATE,
     acquire_host,
     attach_store_session,
@@ -60,7 +62,6 @@ from orchestrator.daemons.agents import (
 )
 from orchestrator.daemons.keeper_process import run_keeper
 from orchestrator.daemons.metrics import gateway_metrics_of
-from orchestrator.daemons.state_names import BACKEND_DEVICES, EDGE_FILTERS
 from orchestrator.edge.state import probe_sources
 from orchestrator.egress.collisions import TenantCollisions
 from orchestrator.egress.controller import TenantEgress

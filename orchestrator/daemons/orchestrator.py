@@ -36,13 +36,12 @@ from orchestrator.notify.notifier import Notifier
 from orchestrator.process.admin import AdminServer, Command
 from orchestrator.process.admin_client import CommandRefused
 from orchestrator.process.clock import BootClock, wall_ms
-from orchestrator.process.etcd_roles import RoleEnforcement
-from orchestrator.process.etcd_space import EtcdSpace
+from orchestrator.process.etcd_warnings import EtcdSpace, RoleEnforcement
+from orchestrator.process.exposition import CallbackCollector
 from orchestrator.process.hardening import make_folder
 from orchestrator.process.host_warnings import HostMonitor
 from orchestrator.process.http import HttpServer
 from orchestrator.process.instance import Instance
-from orchestrator.process.metric_families import CallbackCollector
 from orchestrator.process.process import DONE, VERSION, new_id, shutdown_event, wait_first
 from orchestrator.process.registry import common_metrics
 from orchestrator.process.store_identity import load_store_identity

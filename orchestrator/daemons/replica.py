@@ -38,9 +38,8 @@ from orchestrator.status.document import Status
 from orchestrator.status.page import HistoryCache
 from orchestrator.store.cache import Job, StoreCache
 from orchestrator.store.connect import certificate_expiry_ms, has_changed_since, slow_watch
-from orchestrator.store.identity.bootstrap import StoreInitialiser
 from orchestrator.store.identity.generation import FORMAT, REPLACED, Meta, StoreIdentity
-from orchestrator.store.identity.recovery import decode_registrations
+from orchestrator.store.identity.recovery import StoreInitialiser, decode_registrations
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import Refused, Store, StoreChanged
 from orchestrator.store.schema.keys import Keys

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Sequence
 from prometheus_client.core import Metric
 
 from fsm.records.servers import ServerRecord
-from orchestrator.process.metric_families import gauge
+from orchestrator.process.exposition import gauge
 
 
 def server_metrics(records: Sequence[ServerRecord] = ()) -> Iterator[Metric]:

@@ -20,7 +20,7 @@ from orchestrator.doctor.finding import Finding, ok, warn
 from orchestrator.edge.journal import EdgeJournal
 from orchestrator.edge.state import EdgeState
 from orchestrator.gateway.state import NODE_STATE, NodeState
-from orchestrator.process.etcd_space import EtcdSpace
+from orchestrator.process.etcd_warnings import EtcdSpace
 from orchestrator.process.host_warnings import HostMonitor
 from orchestrator.process.state_file import StateFileError, load
 from orchestrator.store.port import Store

@@ -14,9 +14,8 @@ from orchestrator.config.problems import ConfigError
 from orchestrator.config.roles import MODELS
 from orchestrator.config.sections import DaemonConfig, Etcd
 from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
-from orchestrator.process.certificates import expiry_warning
+from orchestrator.process.certificates import expiry_warning, server_time
 from orchestrator.process.renewal_state import RenewalState
-from orchestrator.process.renewal_warnings import server_time
 from orchestrator.store.auth import NAME_PREFIX
 from orchestrator.store.connect import as_daemon
 from orchestrator.store.secret_files import SecretFileError

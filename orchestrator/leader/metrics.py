@@ -25,7 +25,7 @@ from fsm.records.service_probes import Doubt
 from fsm.shards import pool_name, shard_index
 from fsm.types import Heartbeat, PoolState, Probe, family_of
 from orchestrator.leader.transactions import Batch, TransactionWriter
-from orchestrator.process.metric_families import Labels, counter, gauge, in_batches
+from orchestrator.process.exposition import Labels, counter, gauge, in_batches
 from orchestrator.status.optional import SERVICE_OFF
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.port import Guard, Store

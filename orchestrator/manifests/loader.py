@@ -8,10 +8,12 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from hashlib import sha256
 from itertools import islice
 from pathlib import PurePath
 from typing import Any
 
+import msgspec
 from pydantic import ValidationError
 
 from fsm.records import EdgeGatewaySpec, EgressPolicySpec, NetworkGatewaySpec, PoolSpec
@@ -20,8 +22,6 @@ from orchestrator.config.problems import NO_VALUE, Problem, cap_problems, path_t
 from orchestrator.config.yaml_text import Document, YamlError, documents, escaped
 from orchestrator.manifests import limits, removals, rules
 from orchestrator.manifests.address_lists import LIST_KIND, UNKNOWN_RULE, AddressList, reference_violations, resolved
-from orchestrator.manifests.digest import digest_of
-from orchestrator.manifests.hints import hint
 from orchestrator.manifests.manifests import (
     API_VERSION,
     KINDS,
@@ -387,3 +387,62 @@ def _add_list(state: _ParseState, file: str, manifest: AddressList) -> None:
         state.lists[name] = manifest.ranges
     except ValueError as error:
         state.add_problem(file, f"{LIST_KIND}/{name}", "spec.ranges", NO_VALUE, str(error))
+
+
+_NEWER_DEFAULTS = (
+    b',"keep_connections":null',
+    b',"assigned_addresses":[]',
+    b',"connection_drain_s":86400',
+    b',"devices":[]',
+    b',"deny":[],"allow_lists":[],"deny_lists":[],"client_connections":0,"client_rate":0,"client_rate_period_s":1',
+    b',"backup":"","backup_port":0',
+    b',"gateways":[],"lan":""',
+    b',"backups":[],"failback_delay_s":60',
+    b',"lans":[],"lan_unknown":[],"declared_lans":{}',
+    b',"port_mappings":[],"forwards":[],"proxy_neighbors":false',
+    b',"cordoned":{},"nodes_not_ready":[]',
+    b',"pods":null',
+    b',"label":""',
+    b',"refused":""',
+    b',"max_mtu":0',
+    b',"sources":[]}',
+    b',"outbound":null',
+    b',"node_port":0',
+    b',"session_ranges":[]',
+    b',"check_interval_s":2}',
+    b',"host_backends":{}',
+    b',"tls":false,"verify_certificate":false',
+    b',"shared_ports":[],"services":null',
+    b',"backend_affinity":true',
+    b',"optional":false',
+    b',"spread":1}',
+    b',"decided_by":"leader"',
+    b',"assigned_ms":0',
+    b',"deleted_by":""',
+)
+"""Removed in this order. An unmatched brace, which stays, limits an entry to the end of an object."""
+_PORT_MARKS = re.compile(rb',"(open|inheriting|hiding)_ports":\[("[^"]*",?)*\]')
+"""They record the user's choices, and change nothing that the agents do."""
+
+
+def digest_of(specs: object) -> str:
+    """Hash desired state. Orchestrators compare the result, so a field with its default value must not change it."""
+    encoded = _PORT_MARKS.sub(b"", msgspec.json.encode(specs, order="deterministic"))
+    for fields in _NEWER_DEFAULTS:
+        encoded = encoded.replace(fields, b"}" * (fields.count(b"}") - fields.count(b"{")))
+    return sha256(encoded).hexdigest()[:12]
+
+
+def hint(loc: tuple[int | str, ...], value: Any) -> str:
+    """Return advice to append to the error for `value` at the field path `loc`, or ""."""
+    match loc, value:
+        case ("spec", "forwards" | "portMappings" | "sharedPorts", _, "port"), str():
+            if match := re.fullmatch(r"([0-9]{1,5}) ?- ?([0-9]{1,5})", value):
+                return f"; for a range, write port: {match[1]} and endPort: {match[2]}"
+        case ("spec", "forwards", _, "toPort"), str() if "-" in value:
+            return "; give only the first port of the range"
+        case ("spec", "forwards", _, "to"), str():
+            if match := re.fullmatch(r"([-.\w]{1,253}|\[[0-9A-Fa-f:]{2,39}\])(?::([0-9]{1,5}))?", value):
+                advice = "; for each gateway itself, leave out to" if match[1] == "gateway" else ""
+                return advice + (f"; give the port as toPort: {match[2]}" if match[2] else "")
+    return ""

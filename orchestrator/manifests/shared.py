@@ -28,6 +28,9 @@ PATH = re.compile(rf"{MANIFESTS}/{_STEM}\.(ya?ml|json)|{RECORDS}/{_STEM}\.(yaml|
 ChangeId = tuple[int, str]
 """A number above that of all changes that the author knew, and a digest that tells concurrent changes apart."""
 
+SECRET_WARNINGS_FILE = Path("/run/bgplb-server/warnings.json")
+"""Where a server's root helper leaves its warnings about shared secrets."""
+
 
 class SharedFile(msgspec.Struct, frozen=True):
     """A file's content, and the change that wrote it."""

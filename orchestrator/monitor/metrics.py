@@ -20,7 +20,7 @@ from fsm.records.telemetry import BfdState, BgpState, TunnelTelemetry
 from fsm.types import Probe, family_of
 from orchestrator.agent.meter import EdgeReadings, NodeReadings, TrafficReadings, has_measurements
 from orchestrator.egress.state import MAX_SNAT_PORTS
-from orchestrator.process.metric_families import Labels, Samples, Series, counter, gauge
+from orchestrator.process.exposition import Labels, Samples, Series, counter, gauge
 
 SESSION_STATES = ("up", "down", "unknown")
 PROBE_STATES = ("passing", "doubtful", "failing", "unknown")

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from dataplane.host import atomic_file
 from orchestrator.pki.authority import CA, CA_DAYS, LIFETIME, Authority
 from orchestrator.pki.folder import Folder, read_certificate
-from orchestrator.pki.lifetimes import is_due
+from orchestrator.pki.keys import is_due
 from orchestrator.store.certificate_dates import EARLIEST, TIMELESS_DAYS
 
 _PEM_END = "-----END CERTIFICATE-----"

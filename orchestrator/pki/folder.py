@@ -13,8 +13,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from dataplane.host import atomic_file
 from dataplane.host.folder_lock import locked_folder
 from orchestrator.pki.authority import CA, Authority
-from orchestrator.pki.keys import MEMBER, USER, is_member
-from orchestrator.pki.lifetimes import is_due
+from orchestrator.pki.keys import MEMBER, USER, is_due, is_member
 from orchestrator.store.auth import NAME_PREFIX
 
 

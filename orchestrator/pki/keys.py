@@ -1,6 +1,6 @@
 """What a certificate's holder does: create a key, request a certificate, check it, and decide when to renew it."""
 
-from datetime import datetime
+from datetime import datetime, timedelta
 
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -8,9 +8,9 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
-from cryptography.x509.oid import NameOID
+from cryptography.x509.oid import AttributeOID, NameOID
 
-from orchestrator.pki.lifetimes import BACKDATE, is_due
+from orchestrator.store.certificate_dates import REQUESTED_LIFETIME, due_time
 
 MEMBER = "bgplb-etcd-member"
 """The common name of every etcd member's certificate, and of no user's. The peer port requires it, and etcd 3.4 can
@@ -99,3 +99,20 @@ def check_pair(cert: str, key: str, ca: str, common_name: str) -> None:
         certificate.verify_directly_issued_by(authority)
     except ValueError, TypeError, InvalidSignature:
         raise ValueError("a certificate that ca has signed") from None
+
+
+BACKDATE = AttributeOID.UNSTRUCTURED_NAME, b"backdate"
+"""How a Kubernetes node asks for a certificate that starts in 1970. It is an attribute of the CSR, since enrollers
+deny extensions."""
+
+
+def asks_for_backdating(csr: x509.CertificateSigningRequest) -> bool:
+    try:
+        return any((each.oid, each.value) == BACKDATE for each in csr.attributes)
+    except ValueError:
+        return False
+
+
+def is_due(certificate: x509.Certificate, now: datetime, lifetime: timedelta = REQUESTED_LIFETIME) -> bool:
+    begin = certificate.not_valid_before_utc
+    return not begin <= now < due_time(begin, certificate.not_valid_after_utc, lifetime)

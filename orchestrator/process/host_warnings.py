@@ -21,11 +21,16 @@ from fsm.records.host import MAX_WARNINGS, HostWarning
 from orchestrator.build import read_build
 from orchestrator.config.etcd_service import BUNDLED, etcd_service
 from orchestrator.config.sections import DaemonConfig
-from orchestrator.process.certificates import expiry_warning, renewal_units
+from orchestrator.process.certificates import (
+    OutageFilter,
+    expiry_warning,
+    renewal_units,
+    renewal_warnings,
+    renews_itself,
+    server_time,
+)
 from orchestrator.process.clock import BootClock
-from orchestrator.process.etcd_roles import RoleEnforcement
-from orchestrator.process.etcd_space import DEFAULT_QUOTA_BYTES, EtcdSpace
-from orchestrator.process.renewal_warnings import OutageFilter, renewal_warnings, renews_itself, server_time
+from orchestrator.process.etcd_warnings import DEFAULT_QUOTA_BYTES, EtcdSpace, RoleEnforcement
 from orchestrator.store.certificate_dates import RENEWS
 from orchestrator.store.port import Status, StoreError
 from orchestrator.tasks.periodic import Periodic

@@ -8,7 +8,7 @@ from prometheus_client.core import Metric
 
 from dataplane.host import usage
 from orchestrator.config.sections import Etcd
-from orchestrator.process.metric_families import CallbackCollector, gauge
+from orchestrator.process.exposition import CallbackCollector, gauge
 from orchestrator.process.process import VERSION
 from orchestrator.store.validity import expiry_s
 

@@ -39,8 +39,7 @@ from orchestrator.status.records import Reader
 from orchestrator.status.servers import dump_servers
 from orchestrator.status.shards import shard_keys, spread_pools
 from orchestrator.status.sources import dump_source_changes
-from orchestrator.store.identity.generation import Meta
-from orchestrator.store.identity.revisions import entry_revision, site_revision
+from orchestrator.store.identity.generation import Meta, entry_revision, site_revision
 from orchestrator.store.port import KeyValue
 from orchestrator.store.schema.keys import DELETED_POOL_KIND, POOL_KIND, Keys
 

@@ -8,7 +8,7 @@ from fsm.problems import WarningKind
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.etcd_service import BUNDLED, HOST
 from orchestrator.config.sections import Etcd
-from orchestrator.process.etcd_roles import INTERVAL_S, RoleEnforcement
+from orchestrator.process.etcd_warnings import INTERVAL_S, RoleEnforcement
 from orchestrator.site import preflight
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.turns import site_state

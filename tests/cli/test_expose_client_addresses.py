@@ -12,7 +12,7 @@ from orchestrator.cli.expose import add, host_step
 from orchestrator.client.errors import ExitCode
 from orchestrator.expose import progress, workflow
 from orchestrator.expose.progress import Outcome, State
-from orchestrator.manifests.digest import digest_of
+from orchestrator.manifests.loader import digest_of
 from orchestrator.status.exposure_warnings import hidden_unasked
 from tests.cli.exposing import HOST, expose, files, pools, run
 from tests.cli.test_expose import folder

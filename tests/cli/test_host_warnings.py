@@ -11,7 +11,7 @@ from fsm.records.host import HostWarning
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.manifests.shared import ENABLED_FILE
 from orchestrator.pki.folder import Folder
-from orchestrator.process import etcd_space, host_warnings
+from orchestrator.process import etcd_warnings, host_warnings
 from orchestrator.process.host_warnings import HostMonitor
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.store.port import Status
@@ -134,10 +134,10 @@ async def test_an_operators_own_etcd_is_judged_by_the_quota_that_it_reports(host
         return Status("192.0.2.1:2379", "3.6.18", 1, 1, 1, 10**9, host.db_mb * MB, host.db_mb * MB, quota_mb * MB)
 
     (host.etc / "etcd.env").unlink()
-    monkeypatch.setattr(etcd_space, "gauges", lambda *_: {})
+    monkeypatch.setattr(etcd_warnings, "gauges", lambda *_: {})
     assert await host.levels("db_mb", [2000]) == [None], "agents leave it to the orchestrators"
     compacting = SimpleNamespace(status=status, has_revision=AsyncMock(return_value=False))
-    space = etcd_space.EtcdSpace(compacting, host.config.etcd, InstantClock())
+    space = etcd_warnings.EtcdSpace(compacting, host.config.etcd, InstantClock())
     host.monitor = HostMonitor(host.config, host._wall_ms, etcd_space=space)
     assert await host.levels("db_mb", [1400, 1500, 1900, 2100]) == expected
 

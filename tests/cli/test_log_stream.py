@@ -8,7 +8,7 @@ from io import FileIO
 
 import pytest
 
-from orchestrator.process.log_stream import LossyStream
+from orchestrator.process.log import LossyStream
 
 SMALL = 8192
 

@@ -11,8 +11,8 @@ from fsm.same_service import Surroundings, place_of, unsettled
 from orchestrator.client.errors import ExitCode
 from orchestrator.expose import known_hosts
 from orchestrator.expose.homes import Homes
-from orchestrator.manifests.digest import digest_of
 from orchestrator.manifests.folder import read_folder
+from orchestrator.manifests.loader import digest_of
 from tests.cli.exposing import HOST, expose, files, pools
 from tests.cli.test_expose import folder
 from tests.host_step import HIDDEN

@@ -23,8 +23,8 @@ from orchestrator.manifests.manifests import API_VERSION
 from orchestrator.pki.authority import Authority
 from orchestrator.pki.keys import new_key, node_csr
 from orchestrator.process import state_file
+from orchestrator.process.certificates import renews_itself
 from orchestrator.process.clock import BootClock
-from orchestrator.process.renewal_warnings import renews_itself
 from orchestrator.site.join import cluster as joining
 from orchestrator.site.join.access import KEYS, EtcdAccess
 from orchestrator.site.join.admission import Admission

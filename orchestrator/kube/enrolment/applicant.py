@@ -19,7 +19,7 @@ from orchestrator.pki.authority import LIFETIME
 from orchestrator.pki.extension import outlasts
 from orchestrator.pki.keys import USER, InvalidRequest, expiry_of, needs_renewal, new_key, node_csr
 from orchestrator.process import state_file
-from orchestrator.process.enrolled import DELAYED
+from orchestrator.process.certificates import DELAYED
 from orchestrator.process.renewal_state import RenewalState
 from orchestrator.tasks.main_loops import main_loop
 

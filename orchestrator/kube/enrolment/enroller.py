@@ -25,7 +25,7 @@ from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER, Request, vali
 from orchestrator.pki.authority import Authority
 from orchestrator.pki.extension import current_ca
 from orchestrator.pki.keys import InvalidRequest
-from orchestrator.process.enrolled import DELAYED
+from orchestrator.process.certificates import DELAYED
 from orchestrator.store.port import StoreError
 from orchestrator.tasks.main_loops import main_loop
 

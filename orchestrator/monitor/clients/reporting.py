@@ -14,7 +14,7 @@ from fsm.problems import WarningKind
 from fsm.records.clients import MAX_CLIENTS, MAX_REPORTED, Client, ClientsReport, Overload, PoolClients, Reason, latest
 from fsm.records.host import HostWarning
 from fsm.records.telemetry import MAX_POOLS
-from orchestrator.process.metric_families import counter, gauge
+from orchestrator.process.exposition import counter, gauge
 
 SAME_PERIOD_MS = {Reason.BUDGET: 300_000, Reason.LIMIT: 3_600_000}
 """A shorter pause does not end an overload. Scanners meet a limit all day."""

@@ -31,8 +31,7 @@ from orchestrator.site.server import REGISTRY_DIR, Server
 from orchestrator.site.setup.host import require_server, setup_lock, utc_now
 from orchestrator.store import auth
 from orchestrator.store.etcd.client import EtcdStore
-from orchestrator.store.identity.generation import read_meta
-from orchestrator.store.identity.revisions import entry_revision
+from orchestrator.store.identity.generation import entry_revision, read_meta
 from orchestrator.store.port import KeyValue, Refused
 from orchestrator.version import build_version
 

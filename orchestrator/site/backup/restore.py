@@ -23,8 +23,7 @@ from orchestrator.site.join.access import KEYS, EtcdAccess
 from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import REGISTRY_DIR
 from orchestrator.store.etcd.client import EtcdStore
-from orchestrator.store.identity.generation import FORMAT, Meta, read_meta
-from orchestrator.store.identity.revisions import continued_after, with_revision
+from orchestrator.store.identity.generation import FORMAT, Meta, continued_after, read_meta, with_revision
 from orchestrator.store.port import MAX_TXN_OPS, CreatedAt, Put, Store
 from orchestrator.store.schema.admission import MAX_EPOCH_LEAD
 from orchestrator.store.schema.keys import POOL_KIND

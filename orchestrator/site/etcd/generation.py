@@ -8,8 +8,8 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.cli import CliConfig
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.waiting import wait_until
+from orchestrator.store.identity.generation import continued_after
 from orchestrator.store.identity.recovery import RecoveryState, read_state, wait_out_leases, write_generation
-from orchestrator.store.identity.revisions import continued_after
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import Keys
 

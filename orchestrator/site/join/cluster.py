@@ -26,8 +26,7 @@ from orchestrator.kube.api.resources import GROUPS, Json
 from orchestrator.kube.enrolment import chart_ranges, report, secrets
 from orchestrator.kube.enrolment.enroller import TemporaryFailure
 from orchestrator.pki.extension import longer_ca
-from orchestrator.pki.keys import InvalidRequest, build_csr, needs_renewal, new_key
-from orchestrator.pki.lifetimes import asks_for_backdating
+from orchestrator.pki.keys import InvalidRequest, asks_for_backdating, build_csr, needs_renewal, new_key
 from orchestrator.process.process import wait_first
 from orchestrator.process.renewal_state import LASTING_S
 from orchestrator.site.join.client import JoinClient, ask_any

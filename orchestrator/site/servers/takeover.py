@@ -22,8 +22,8 @@ from orchestrator.site.servers import local
 from orchestrator.site.servers.roster import Entry, Roster
 from orchestrator.site.servers.survey import Leader
 from orchestrator.site.setup.host import utc_now
+from orchestrator.store.identity.generation import continued_after
 from orchestrator.store.identity.recovery import read_state
-from orchestrator.store.identity.revisions import continued_after
 from orchestrator.store.known_members import member_name
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode

@@ -27,7 +27,7 @@ from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError, Problem
 from orchestrator.config.servers import read_servers
 from orchestrator.dns import settings
-from orchestrator.manifests.secret_warnings import SECRET_WARNINGS_FILE
+from orchestrator.manifests.shared import SECRET_WARNINGS_FILE
 from orchestrator.notify import receivers
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.join.client import JoinClient

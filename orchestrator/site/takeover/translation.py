@@ -11,7 +11,7 @@ from orchestrator.config.problems import ConfigError, problems_of
 from orchestrator.kube.api.resources import POOLS, Json, Object
 from orchestrator.kube.metallb.address_ranges import merge, range_text
 from orchestrator.kube.metallb.ownership import spans_of
-from orchestrator.manifests.hints import hint
+from orchestrator.manifests.loader import hint
 from orchestrator.manifests.manifests import VERSION, EIPPool
 from orchestrator.manifests.pools import MAX_ENTRIES
 

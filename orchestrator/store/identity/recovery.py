@@ -4,14 +4,25 @@ The generation is the UUID that identifies an etcd store. Epochs number routing 
 change with a lower epoch than they have seen, so the counter must not fall behind any edge.
 """
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from logging import WARNING
 
 from fsm.ports import Clock
 from fsm.records import AgentRecord, EdgeGatewaySpec
-from orchestrator.store.identity.generation import Meta, read_meta
-from orchestrator.store.port import KeyValue, LeaseLost, ModifiedAt, Put, Store
+from orchestrator.store.identity.generation import Meta, StoreIdentity, read_meta
+from orchestrator.store.port import (
+    CreatedAt,
+    Guard,
+    Indeterminate,
+    KeyValue,
+    LeaseLost,
+    ModifiedAt,
+    Put,
+    Store,
+    Unavailable,
+)
 from orchestrator.store.schema.admission import admit, highest_plausible_epoch
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND, Keys
 from orchestrator.store.schema.records import RecordError, decode, encode
@@ -123,3 +134,62 @@ async def write_generation(
     guards = [ModifiedAt(keys.meta, state.meta_revision), ModifiedAt(keys.epoch_counter, state.counter_revision)]
     ops = [Put(keys.meta, encode(meta)), Put(keys.epoch_counter, encode(state.highest_epoch()))]
     return (await store.txn(guards, ops)).succeeded
+
+
+POLL_INTERVAL_S = 0.05
+
+
+class StoreInitialiser:
+    """Initialises a new etcd store by writing its generation (the UUID that identifies it) to the `meta` key.
+
+    `leads` returns whether this orchestrator is the leader, and `guard` makes the write conditional on that. `used_by`
+    lists the registered agents that have used another store; if there are any, initialisation is left to the operator.
+
+    The first leader does this before it writes any other state.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        keys: Keys,
+        clock: Clock,
+        store_identity: StoreIdentity,
+        leads: Callable[[], bool],
+        guard: Callable[[], Guard],
+        used_by: Callable[[], tuple[str, ...]],
+        new_meta: Callable[[], Meta],
+        log: Callable[..., None],
+    ) -> None:
+        self._store, self._keys, self._clock, self._store_identity = store, keys, clock, store_identity
+        self._leads, self._guard, self._used_by, self._new_meta = leads, guard, used_by, new_meta
+        self._log = log
+        self._logged: tuple[str, ...] = ()
+
+    @property
+    def is_initialised(self) -> bool:
+        return bool(self._store_identity.generation)
+
+    async def run(self) -> None:
+        """Wait until the store is initialised, initialising it if this replica leads. Raises Refused, RecordError."""
+        while not self.is_initialised:
+            try:
+                if not await self._store_identity.load_generation(self._store) and self._leads():
+                    await self._initialise()
+            except Unavailable, Indeterminate:
+                pass  # the next read shows whether the write was applied
+            await self._clock.sleep(POLL_INTERVAL_S)
+        await self._store_identity.persist()
+
+    async def _initialise(self) -> None:
+        users = self._used_by()
+        if users:
+            if users != self._logged:
+                reason = "agents are bound to another store: run 'bgplb store accept' ('store init' if not yours)"
+                self._log("store not initialised", level=WARNING, reason=reason, agents=list(users))
+            self._logged = users
+            return
+        meta = self._new_meta()
+        guards = [CreatedAt(self._keys.meta, 0), self._guard()]
+        result = await self._store.txn(guards, [Put(self._keys.meta, encode(meta))])
+        if result.succeeded:
+            self._log("store initialised", generation=meta.generation)

@@ -7,7 +7,7 @@ from contextlib import aclosing
 import pytest
 
 from orchestrator.process.clock import BootClock
-from orchestrator.process.etcd_roles import RoleEnforcement
+from orchestrator.process.etcd_warnings import RoleEnforcement
 from orchestrator.store.auth import Access, GrantPermission, GrantRole, Range, agent, operator, prefix_range
 from orchestrator.store.connect import read_tls
 from orchestrator.store.etcd.auth import EtcdAuth

@@ -11,9 +11,9 @@ from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.doctor.conflicts import check_headroom
 from orchestrator.doctor.finding import warn
 from orchestrator.leader import compaction
-from orchestrator.process import etcd_space
+from orchestrator.process import etcd_warnings
 from orchestrator.process.clock import BootClock, wall_ms
-from orchestrator.process.etcd_space import EtcdSpace
+from orchestrator.process.etcd_warnings import EtcdSpace
 from orchestrator.process.host_warnings import HostMonitor
 from orchestrator.store.connect import open_store
 from orchestrator.store.port import Refused
@@ -82,7 +82,7 @@ async def fill(root, share):
 
 @pytest.mark.parametrize("version", ALL_VERSIONS)
 async def test_the_quota_is_learned_from_etcd_and_its_metrics_are_read_only_as_it_grows(etcd, root, store, monkeypatch):
-    monkeypatch.setattr(etcd_space, "gauges", gauges := Mock(wraps=etcd_space.gauges))
+    monkeypatch.setattr(etcd_warnings, "gauges", gauges := Mock(wraps=etcd_warnings.gauges))
     check = warnings_of(etcd, store)
     await fill(root, 0.5)
     assert [await check(3600) for _ in range(3)] == [{}] * 3

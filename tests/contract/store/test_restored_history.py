@@ -17,8 +17,7 @@ from orchestrator.site.backup.restore import load_keys
 from orchestrator.site.join.access import KEYS
 from orchestrator.status.page import MAX_EPISODES, HistoryCache
 from orchestrator.store.etcd.client import EtcdStore
-from orchestrator.store.identity.generation import Meta
-from orchestrator.store.identity.revisions import continued_after, site_revision
+from orchestrator.store.identity.generation import Meta, continued_after, site_revision
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
 from tests.compat.backup_samples import CURRENT
