@@ -8,7 +8,7 @@ from prometheus_client import CollectorRegistry
 from prometheus_client.core import Metric
 
 from fsm.ports import Clock
-from orchestrator.dns.metrics import server_metrics
+from orchestrator.dns.machines import server_metrics
 from orchestrator.leader.metrics import InstrumentedWriter, ReplicaSnapshot, replica_metrics, report_metrics
 from orchestrator.monitor.clients.reporting import client_metrics
 from orchestrator.monitor.metrics import EdgeSnapshot, NodeSnapshot, edge_metrics, node_metrics

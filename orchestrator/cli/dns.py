@@ -19,12 +19,12 @@ from orchestrator.cli.results import Result, with_result
 from orchestrator.client.errors import BgplbError, ExitCode
 lazy from orchestrator.config.problems import ConfigError, problems_of
 lazy from orchestrator.config.yaml_text import decode
-lazy from orchestrator.dns.domain_names import canonical_name
 lazy from orchestrator.dns.settings import (
     DEFAULT_PORT,
     DEFAULT_TTL_S,
     DnsName,
     Key,
+    canonical_name,
     parse_key,
     unknown_fields_warning,
 )

@@ -27,8 +27,7 @@ from orchestrator.daemons.replica import Replica
 from orchestrator.daemons.replica_queries import ReplicaQueries
 from orchestrator.daemons.sender_process import reuse_ping_sender, run_jobs
 from orchestrator.daemons.server_watch import server_watch
-from orchestrator.dns.metrics import server_metrics
-from orchestrator.dns.stored import Publisher
+from orchestrator.dns.machines import Publisher, server_metrics
 from orchestrator.dns.watch import ServerWatch
 from orchestrator.leader.metrics import InstrumentedWriter
 from orchestrator.notify import acknowledging, receivers, state

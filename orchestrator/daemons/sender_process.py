@@ -10,8 +10,7 @@ import msgspec
 
 from dataplane.host.loop_thread import in_side_thread
 from dataplane.host.programs import start_module
-from orchestrator.notify.jobs import TIMEOUT_S, Job, Result
-from orchestrator.notify.sender_protocol import LOCAL_CAUSE, SAY_READY, STAY
+from orchestrator.notify.jobs import LOCAL_CAUSE, SAY_READY, STAY, TIMEOUT_S, Job, Result
 
 NICE = 0
 """The orchestrator's raised priority is not inherited, so a delivery cannot take CPU time from a failover."""

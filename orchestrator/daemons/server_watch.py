@@ -10,11 +10,9 @@ from orchestrator.config.files import load
 from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.config.problems import ConfigError
 from orchestrator.daemons.sender_process import run_jobs
-from orchestrator.dns.direct_witness import DirectWitness
-from orchestrator.dns.evidence import LocalEdge
-from orchestrator.dns.machines import Host
-from orchestrator.dns.port_probes import knock
-from orchestrator.dns.stored import Publisher
+from orchestrator.dns.evidence import DirectWitness, LocalEdge
+from orchestrator.dns.machines import Host, Publisher
+from orchestrator.dns.observer import knock
 from orchestrator.dns.watch import ServerWatch
 from orchestrator.notify.events import Event
 from orchestrator.notify.notifier import Notifier

@@ -1,22 +1,84 @@
-"""Runs one orchestrator's copies of the server state machines."""
+"""Runs one orchestrator's copies of the server state machines, and publishes their records and metrics."""
 
-from collections.abc import Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Collection, Coroutine, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 
 import structlog
+from prometheus_client.core import Metric
 
 from fsm.ports import Clock
-from fsm.records.servers import History, ServerRecord
+from fsm.records.servers import ACCEPTED_KIND, DRAIN_KIND, PROBES_KIND, STATE_KIND, History, PortProbes, ServerRecord
 from fsm.server.core import Machine, step
 from fsm.server.history import merged, up_to_date
 from fsm.server.listing import Listing, listings
 from fsm.server.states import Phase
 from fsm.server.table import SERVER
 from orchestrator.dns.evidence import LocalEdge, Server
-from orchestrator.dns.observer import Expectations, Observer
-from orchestrator.dns.port_probes import Knock, knock
-from orchestrator.dns.stored import Publisher
+from orchestrator.dns.observer import Expectations, Knock, Observer, knock
+from orchestrator.process.exposition import gauge
 from orchestrator.store.cache import StoreCache
+from orchestrator.store.port import Delete, ModifiedAt, Put, Store, StoreError
+from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
+
+GuardedWrite = tuple[ModifiedAt, Put | Delete]
+
+
+@dataclass
+class Publisher:
+    """Writes the servers' records and this host's probe results to etcd.
+
+    `name` and `lease` are the orchestrator's.
+
+    The leader stores its records. Any orchestrator adds the transitions that it saw while etcd was down, because the
+    leader may be the server that was away.
+    """
+
+    name: str
+    store: Store
+    keys: Keys
+    leads: Callable[[], bool]
+    lease: Callable[[], int]
+    _is_busy: bool = field(default=False, init=False)
+
+    def due(
+        self, cache: StoreCache, records: Sequence[ServerRecord], unshared: Mapping[str, History], probes: PortProbes
+    ) -> list[GuardedWrite]:
+        """Return the changes that etcd lacks, unless earlier ones are under way."""
+        if self._is_busy:
+            return []
+        writes = list(self._as_leader(cache, records) if self.leads() else self._as_follower(cache, unshared))
+        if probes != cache.port_probes().get(self.name, PortProbes()) and (lease := self.lease()):
+            writes.append(Put(self.keys.spec(PROBES_KIND, self.name), encode(probes), lease))
+        return [(ModifiedAt(write.key, cache.mod_revision(write.key)), write) for write in writes]
+
+    def _as_leader(self, cache: StoreCache, records: Sequence[ServerRecord]) -> Iterator[Put | Delete]:
+        stored = cache.server_records()
+        yield from (self._put(record) for record in records if record != stored.get(record.name))
+        for kind in (STATE_KIND, DRAIN_KIND, ACCEPTED_KIND):
+            present = stored if kind == STATE_KIND else cache.server_marks(kind)
+            for name in present.keys() - {record.name for record in records}:
+                yield Delete(self.keys.spec(kind, name))
+
+    def _as_follower(self, cache: StoreCache, unshared: Mapping[str, History]) -> Iterator[Put | Delete]:
+        for name, record in cache.server_records().items():
+            if name in unshared:
+                yield self._put(replace(record, history=merged(record.history, unshared[name])))
+
+    def _put(self, record: ServerRecord) -> Put:
+        return Put(self.keys.spec(STATE_KIND, record.name), encode(record))
+
+    async def commit(self, writes: Sequence[GuardedWrite]) -> None:
+        """Make the writes. What fails is due again."""
+        self._is_busy = True
+        try:
+            with suppress(StoreError):
+                for guard, write in writes:
+                    await self.store.txn([guard], [write])
+        finally:
+            self._is_busy = False
+
 
 Work = Coroutine[None, None, None]
 
@@ -126,3 +188,15 @@ class Machines:
                 names = [name for name in names if not any(name in each.lacking for each in machines)] or names
             found |= listings(machines, names) if names else {}
         return found
+
+
+def server_metrics(records: Sequence[ServerRecord] = ()) -> Iterator[Metric]:
+    """Return the Prometheus metrics of the server state machines."""
+    states = [((each.name, each.state), 1) for each in records]
+    yield gauge(
+        "server_state", "1 for the state of each of several servers; needs no etcd", ("server", "state"), states
+    )
+    drains = [((each.name,), bool(each.drain)) for each in records]
+    yield gauge("server_drained", "1 while a server is drained, even if it is down", ("server",), drains)
+    closed = [((each.name,), len(each.closed)) for each in records]
+    yield gauge("server_closed_ports", "Ports that answer only at other servers' addresses", ("server",), closed)

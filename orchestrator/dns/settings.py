@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from difflib import get_close_matches
 from hashlib import sha256
@@ -14,11 +15,23 @@ from pydantic import ConfigDict, Field, ValidationError, ValidatorFunctionWrapHa
 from orchestrator.config.problems import ConfigError, Problem, problems_of, raise_if_invalid, ranged, setting
 from orchestrator.config.sections import DNS_LABEL, NAME_RULE, IpAddress, Section
 from orchestrator.config.yaml_text import decode
-from orchestrator.dns.domain_names import canonical_name
-from orchestrator.dns.key_files import find_keys
 from orchestrator.manifests.fields import Endpoint
 lazy from orchestrator.manifests.exposures import parse_port_list
 lazy from orchestrator.notify.receivers import secret_document
+
+
+def canonical_name(name: Any) -> Any:
+    """Return a domain name in lower-case ASCII, without the final dot. What is no name is left to validation."""
+    if not isinstance(name, str):
+        return name
+    labels = name.strip().lower().removesuffix(".").split(".")
+    if not name.isascii():
+        import idna
+
+        with suppress(UnicodeError):
+            labels = [each if each.isascii() else idna.encode(each, uts46=True).decode() for each in labels]
+    return ".".join(labels)
+
 
 FILE = "dns.yaml"
 """The file is in the same folder as the orchestrator's configuration."""
@@ -243,3 +256,55 @@ def digest(names: Sequence[DnsName]) -> str:
     agreed = sorted((each.name, each.ttl_s, each.group, sorted(each.addresses.items())) for each in names)
     ports = sorted((each.name, each.ports) for each in names if each.ports)
     return sha256(repr([*agreed, *ports]).encode()).hexdigest()[:12]
+
+
+_STRING_OR_COMMENT = re.compile(r'("[^"]*")|#[^\n]*|(?<![\w+/:])//[^\n]*|/\*.*?(?:\*/|\Z)', re.DOTALL)
+_BIND_KEY = re.compile(r'(?<![\w-])key\s*["\s]([^"\s{};]+)"?\s*\{([^}]*)\}', re.IGNORECASE)
+_BIND_FIELD = re.compile(r'\b(algorithm|secret)\s*["\s]([^";]+)', re.IGNORECASE)
+_KNOT_FIELD = re.compile(r"\s*(?:-\s*)?([\w-]+)\s*:(.*)")
+_ALGORITHM = r"(?P<algorithm>(?i:hmac)-[\w.-]+)"
+_ONE_LINE = re.compile(rf"{_ALGORITHM}:(?P<name>[^:\s]+):(?P<secret>\S+)")
+_POWERDNS = re.compile(rf"(?:.* TSIG key )?(?P<name>[\w.-]+)\s+{_ALGORITHM}\s+(?P<secret>[\w+/=]+)")
+
+
+def find_keys(text: str) -> list[dict[str, str]]:
+    """Return the keys of the first format that has any. Each format has its own comments: a secret may contain //.
+
+    The formats are those in which BIND, Knot and PowerDNS write TSIG keys. Each key is a mapping of name, algorithm and
+    secret.
+    """
+    lines = text.splitlines()
+    code = [line.partition("#")[0].rstrip() for line in lines]
+    keys = [*_bind_keys("\n".join(lines)), *_knot_keys(code)] or _matches(_ONE_LINE, code) + _matches(_POWERDNS, code)
+    # keymgr repeats its key in a comment, which is often all that is copied.
+    return keys or _matches(_ONE_LINE, [line.removeprefix("#") for line in lines])
+
+
+def _matches(pattern: re.Pattern[str], lines: list[str]) -> list[dict[str, str]]:
+    return [match.groupdict() for line in lines if (match := pattern.fullmatch(line.strip()))]
+
+
+def _bind_keys(text: str) -> Iterator[dict[str, str]]:
+    code = _STRING_OR_COMMENT.sub(lambda match: match[1] or " ", text)
+    for name, body in _BIND_KEY.findall(code):
+        fields = [(field.lower(), "".join(value.split())) for field, value in _BIND_FIELD.findall(body)]
+        algorithm = dict(fields).get("algorithm", "")
+        yield from (
+            {"name": name, "algorithm": algorithm, field: value} for field, value in fields if field == "secret"
+        )
+
+
+def _knot_keys(lines: list[str]) -> list[dict[str, str]]:
+    """Knot's format only resembles YAML: a section may repeat, and indentation may have tabs."""
+    keys: list[dict[str, str]] = []
+    section = ""
+    for match in filter(None, map(_KNOT_FIELD.fullmatch, lines)):
+        field = match[1]
+        value = match[2].strip().strip("\"'")
+        if not value:
+            section = field
+        elif section == "key" and field == "id":
+            keys.append({"name": value})
+        elif section == "key" and keys and field in ("algorithm", "secret"):
+            keys[-1][field] = value
+    return keys

@@ -18,8 +18,7 @@ from fsm.records.host import HostWarning
 from fsm.records.servers import ServerRecord
 from fsm.text import name_list
 from orchestrator.dns import settings
-from orchestrator.dns.direct_witness import DirectWitness
-from orchestrator.dns.evidence import Evidence, Layout, LocalEdge, Server
+from orchestrator.dns.evidence import DirectWitness, Evidence, Layout, LocalEdge, Server
 from orchestrator.dns.machines import Host, Machines, SavedMachines, Work
 from orchestrator.dns.records import RecordKeeper, addresses_for
 from orchestrator.dns.webhooks import ServerEvents

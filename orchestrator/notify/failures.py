@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from orchestrator.notify.sender_protocol import LOCAL_CAUSE
+from orchestrator.notify.jobs import LOCAL_CAUSE
 
 REJECTION_STATUSES = (400, 413, 422)
 """HTTP statuses that blame the request's content."""

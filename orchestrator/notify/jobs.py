@@ -9,6 +9,12 @@ TIMEOUT_S = 30.0
 HTTP_TIMEOUT_S = (10, 20)
 """For connecting and for reading."""
 
+SAY_READY = "BGPLB_SAY_READY"
+"""With this variable set, the sender prints an empty line when it has loaded, and is about to contact the receivers."""
+STAY = "BGPLB_STAY"
+"""With this one, it takes one list of jobs per line, until its input ends."""
+LOCAL_CAUSE = "the cause is on this host, not at the receiver"
+
 
 @dataclass(frozen=True, slots=True)
 class Job:

@@ -18,8 +18,8 @@ from fsm.problems import Level
 from fsm.text import name_list
 from orchestrator.notify import acknowledging, events, receivers
 from orchestrator.notify.announcer import Announcer
-from orchestrator.notify.backlog import combined_message
 from orchestrator.notify.changes import SETTLE_S, Observation, observe
+from orchestrator.notify.events import combined_message
 from orchestrator.notify.jobs import TIMEOUT_S, Job, Result, Transport
 from orchestrator.notify.receivers import Receiver
 from orchestrator.notify.secret_file import SecretFile

@@ -20,8 +20,7 @@ import urllib3.connection
 
 from dataplane.host.tls import DEBIAN_BUNDLE, ca_bundle, without_strict_x509
 from orchestrator.notify.failures import Failure, apprise_log, describe_error, http_failure
-from orchestrator.notify.jobs import HTTP_TIMEOUT_S, Job, Result, describe_errors
-from orchestrator.notify.sender_protocol import SAY_READY, STAY
+from orchestrator.notify.jobs import HTTP_TIMEOUT_S, SAY_READY, STAY, Job, Result, describe_errors
 
 if TYPE_CHECKING:
     from orchestrator.notify.services import Plugin

@@ -13,7 +13,7 @@ from fsm.records.forwarding import PortMapping, digest
 from fsm.records.outbound import SourceNat
 from fsm.server.services import services_of, unproved
 from orchestrator.agent.validation import check_pool
-from orchestrator.dns.port_probes import targets_of
+from orchestrator.dns.observer import targets_of
 from orchestrator.leader.transactions import chunks
 from orchestrator.manifests.forwarding import PortMappingSpec
 from orchestrator.store.schema.records import decode, encode

@@ -9,7 +9,7 @@ from dataplane.errors import DataplaneError
 from dataplane.sync.log_files import remove_log
 from fsm.keys import HistoryKey, MachineKey
 from fsm.records.servers import ACCEPTED_KIND, DRAIN_KIND, STATE_KIND, PortProbes, ServerRecord
-from orchestrator.dns.stored import Publisher
+from orchestrator.dns.machines import Publisher
 from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES, Write, operations
 from orchestrator.migrations.store import NO_GROUP, Migrator
 from orchestrator.pki.keys import new_key

@@ -16,9 +16,8 @@ from orchestrator.kube.services.service import Service
 from orchestrator.kube.status.service_status import served_condition
 from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics
 from orchestrator.monitor import local_status
-from orchestrator.notify.backlog import combined_message
 from orchestrator.notify.changes import Snapshot, observe
-from orchestrator.notify.events import change_event, message
+from orchestrator.notify.events import change_event, combined_message, message
 from orchestrator.status import history_check, view
 from orchestrator.status.history import summaries
 from orchestrator.status.page import HistoryCache

@@ -368,7 +368,7 @@ GROUPS = {
             "orchestrator/site/backup/restore.py": ("load_etcd", "load_keys"),
             "orchestrator/site/shared/secret_files.py": ("Inbox.take",),
             "orchestrator/leader/transactions.py": ("operations", "_ends_history"),
-            "orchestrator/dns/stored.py": ("Publisher._as_leader",),
+            "orchestrator/dns/machines.py": ("Publisher._as_leader",),
             "orchestrator/migrations/store.py": ("Migrator._commit",),
             "dataplane/sync/log_files.py": ("remove_log",),
         },

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from fsm.records.reports import EdgeView
-from orchestrator.dns import direct_witness
+from orchestrator.dns import evidence
 from orchestrator.dns.evidence import Server
 
 VOTER, LEARNER = "203.0.113.1", "203.0.113.2"
@@ -33,8 +33,8 @@ async def test_only_a_silent_member_is_lost_and_only_while_another_server_answer
         if address in errors:
             raise errors[address]
 
-    monkeypatch.setattr(direct_witness, "handshake", handshake)
-    witness = direct_witness.DirectWitness([f"https://{VOTER}:2379"], SimpleNamespace(now=lambda: now_s))
+    monkeypatch.setattr(evidence, "handshake", handshake)
+    witness = evidence.DirectWitness([f"https://{VOTER}:2379"], SimpleNamespace(now=lambda: now_s))
     for seconds, failing in story:
         errors = failing
         for _ in range(2 * seconds):

@@ -2,7 +2,7 @@
 
 from fsm.records.servers import PortProbes
 from fsm.server.services import Service
-from orchestrator.dns.port_probes import PortProber, Target, answers_of, targets_of
+from orchestrator.dns.observer import PortProber, Target, answers_of, targets_of
 from tests.cli.fakes import InstantClock
 
 WEB = Target("b", "443/tcp", "192.0.2.2", 443)

@@ -15,10 +15,9 @@ import msgspec
 from dataplane import nesting
 from dataplane.host.tls import DEBIAN_BUNDLE, ca_bundle, without_strict_x509
 from fsm.ports import Clock
-from orchestrator.dns.domain_names import canonical_name
 from orchestrator.dns.providers import CLOUDFLARE_MIN_TTL_S, DnsError
 from orchestrator.dns.providers.hosted import HostedClient, Record, type_of
-from orchestrator.dns.settings import DnsName
+from orchestrator.dns.settings import DnsName, canonical_name
 
 API = "https://api.cloudflare.com/client/v4"
 TIMEOUT_S = 10.0
