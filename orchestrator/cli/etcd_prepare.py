@@ -10,8 +10,7 @@ import typer
 from orchestrator.cli.common import reporting
 from orchestrator.cli.environment import environment
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.site.etcd.damage import set_remains_aside
-from orchestrator.site.etcd.data_dir import is_prepared, scratch_dir
+from orchestrator.site.etcd.data_dir import is_prepared, scratch_dir, set_remains_aside
 
 
 def prepare(ctx: typer.Context) -> None:

@@ -23,7 +23,7 @@ from orchestrator.site.setup.host import parse_unicast
 
 if TYPE_CHECKING:
     from orchestrator.site.setup.gateway import GatewayOptions
-    from orchestrator.site.setup.lan_choice import Choice, Network
+    from orchestrator.site.setup.lan import Choice, Network
 
 TOKEN_VARIABLE = "BGPLB_TOKEN"  # noqa: S105
 ServerArgument = Annotated[

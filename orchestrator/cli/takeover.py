@@ -14,8 +14,7 @@ from orchestrator.client.errors import BgplbError, ExitCode
 
 if TYPE_CHECKING:
     from orchestrator.site.takeover.inventory import Inventory
-    from orchestrator.site.takeover.steps import Plan
-    from orchestrator.site.takeover.workflow import Migration, Planner
+    from orchestrator.site.takeover.workflow import Migration, Plan, Planner
 
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Only list the steps.")]
 Namespace = Annotated[

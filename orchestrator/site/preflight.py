@@ -1,6 +1,7 @@
 """Checks, before `init` or `join` changes anything, this host's programs, kernel, etcd, ports and networks."""
 
 import re
+from collections.abc import Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from pathlib import Path
 
@@ -9,21 +10,24 @@ from dataplane.firewall import host_firewall
 from dataplane.host.distribution import missing_package
 from dataplane.host.networks import host_networks
 from dataplane.host.programs import PACKAGES, path_of
-from dataplane.kernel_needs import EDGE
+from dataplane.kernel_needs import EDGE, GATEWAY, Needs, assess, node_needs
 from dataplane.netlink.netlink import Netlink
 from dataplane.wireguard.kernel import kernel_has_wireguard
 from fsm.ports import Clock
 from orchestrator.agent import host_conflicts
 from orchestrator.build import is_package
 from orchestrator.client.errors import BgplbError, ExitCode
+from orchestrator.config.egress import Egress
 from orchestrator.config.etcd_service import BUNDLED, HOST, etcd_service
+from orchestrator.config.files import load
+from orchestrator.config.node_agent import NodeAgentConfig
+from orchestrator.config.problems import ConfigError
 from orchestrator.process.network_lock import require_no_container
 from orchestrator.site import address_plan, local_network, systemd
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.etcd.settings import CLIENT_PORT, DATA_DIR, PEER_PORT
 from orchestrator.site.etcd.versions import installed, shown
 from orchestrator.site.host_bundle import UNITS
-from orchestrator.site.kernel import check_kernel
 from orchestrator.store.etcd.advisories import FIX, describe
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import StoreError
@@ -181,3 +185,47 @@ def check_added_edge(ranges: dict[str, str], port_base: int) -> None:
 def _refuse(*problems: str) -> None:
     if problems:
         raise BgplbError(ExitCode.REFUSED, f"{'; '.join(problems)}. Nothing was changed: free that, and run this again")
+
+
+async def check_kernel(
+    report: Callable[[str], None], *, new: Sequence[Needs] = (), present: Sequence[Needs] = ()
+) -> None:
+    """Raise BgplbError if a `new` role cannot work on this kernel, and report all else that is missing.
+
+    A role that the host already has is never refused, so that its setup can always be repeated.
+    """
+    found = await assess([*new, *present])
+    if fatal := [each for each in found.lacks if any(role in new for role in each.stops)]:
+        raise BgplbError(
+            ExitCode.PREREQUISITE, "\n".join([*(f"{each.text}: {each.fix}" for each in fatal), "Nothing was changed."])
+        )
+    for each in found.lacks:
+        report(f"{'warning' if each.stops else 'note'}: {each.text}\n  -> {each.fix}")
+    if found.not_checked:
+        report(f"note: {found.not_checked}")
+
+
+async def check_node_kernel(env: SetupEnv, egress: Egress | None = None, *, compute: bool = False) -> None:
+    """Check for a gateway or a compute node whose section `egress` will be this one."""
+    had: list[Needs] = []
+    if (file := env.etc / "node-agent.yaml").exists():
+        had = [GATEWAY]
+        with suppress(ConfigError):
+            had = _node_roles(load(file, NodeAgentConfig).egress, compute)
+    await _check_roles(env, _node_roles(egress, compute), had)
+
+
+async def check_agents_kernel(env: SetupEnv, daemons: Collection[str]) -> None:
+    """Check for the agents among `daemons`, which are named like their configuration files."""
+    agents = {name: role for name, role in (("edge-agent", EDGE), ("node-agent", GATEWAY)) if name in daemons}
+    if agents:
+        had = [role for name, role in agents.items() if (env.etc / f"{name}.yaml").exists()]
+        await _check_roles(env, list(agents.values()), had)
+
+
+def _node_roles(egress: Egress | None, compute: bool) -> list[Needs]:
+    return node_needs(compute=compute, egress=egress is not None, tenants=bool(egress and egress.tenants))
+
+
+async def _check_roles(env: SetupEnv, roles: list[Needs], had: list[Needs]) -> None:
+    await check_kernel(env.report, new=[x for x in roles if x not in had], present=[x for x in roles if x in had])

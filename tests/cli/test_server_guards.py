@@ -18,7 +18,7 @@ from orchestrator.config.problems import ConfigError
 from orchestrator.expose import saving
 from orchestrator.manifests.folder import read_folder
 from orchestrator.manifests.manifests import API_VERSION
-from orchestrator.site.join.exposures import SiteExposures
+from orchestrator.site.join.protocol import SiteExposures
 from orchestrator.site.servers.exposures import ports_to_keep, site_exposures
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode

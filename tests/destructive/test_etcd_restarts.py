@@ -10,7 +10,7 @@ import pytest
 from orchestrator.client.errors import ExitCode
 from orchestrator.site import install
 from orchestrator.site.description import ControlHost
-from orchestrator.site.etcd import ca_reload, growth, lockout, members
+from orchestrator.site.etcd import ca_reload, lockout, members
 from orchestrator.site.etcd.state import ClusterState, write_state
 from orchestrator.site.host_bundle import File
 from orchestrator.site.join.access import EtcdAccess
@@ -239,7 +239,7 @@ async def test_a_new_member_votes_only_once_it_has_opened_its_client_port(host, 
     host.patch(host.clock, "sleep", sleep)
     host.before("etcd: add", lambda: change("abcD"))
     host.before("etcd: promote", lambda: change("abcd"))
-    await growth.add_member(control_host("d"), site.endpoints, host.clock, LOGIN)
+    await members.add_member(control_host("d"), site.endpoints, host.clock, LOGIN)
     assert host.events == ["etcd: add https://192.0.2.4:2380", "etcd: promote d"]
     assert host.clock.now() == 1002  # two followers were asked first
 
@@ -249,9 +249,9 @@ async def test_a_new_member_votes_only_once_it_has_opened_its_client_port(host, 
 )
 async def test_a_member_that_does_not_come_up_is_never_promoted(host, site, listed, up, reason):
     arrange(site, listed, up)
-    host.patch(growth, "ADD_TIMEOUT_S", 1)
+    host.patch(members, "ADD_TIMEOUT_S", 1)
     with pytest.raises(TimeoutError, match=reason):
-        await growth.add_member(control_host("b"), [URLS["a"]], host.clock, LOGIN)
+        await members.add_member(control_host("b"), [URLS["a"]], host.clock, LOGIN)
     assert not host.only("etcd: promote")
 
 

@@ -298,7 +298,7 @@ GROUPS = {
             "orchestrator/site/servers/emptied.py": (),
             "orchestrator/site/servers/takeover.py": ("rebuild_member", "adopt_cluster"),
             "orchestrator/site/servers/local.py": ("has_member_data", "set_data_aside", "restart_as_new_member"),
-            "orchestrator/site/etcd/data_dir.py": (),
+            "orchestrator/site/etcd/data_dir.py": ("scratch_dir", "previous_dir", "restored_dir", "is_prepared"),
         },
         ("tests/destructive/test_takeover.py", "tests/destructive/test_server_removal.py"),
         sandbox=True,
@@ -334,10 +334,9 @@ GROUPS = {
     ),
     "etcd-restarts": Group(
         {
-            "orchestrator/site/etcd/members.py": ("check_restart",),
+            "orchestrator/site/etcd/members.py": ("check_restart", "non_voters", "_step"),
             "orchestrator/site/etcd/lockout.py": ("_update_member",),
             "orchestrator/site/etcd/ca_reload.py": ("reload_ca", "take_turn"),
-            "orchestrator/site/etcd/growth.py": ("non_voters", "_step"),
             "orchestrator/site/servers/invitation.py": ("_prepare", "_check_etcd"),
         },
         ("tests/destructive/test_etcd_restarts.py",),
@@ -346,7 +345,7 @@ GROUPS = {
     "first-start": Group(
         {
             "orchestrator/daemons/etcd_first_start.py": ("FirstStart._cluster_settings", "FirstStart._has_lost_data"),
-            "orchestrator/site/etcd/damage.py": (),
+            "orchestrator/site/etcd/data_dir.py": ("set_remains_aside",),
         },
         ("tests/destructive/test_first_start.py", "tests/contract/site/test_damage.py"),
         sandbox=True,

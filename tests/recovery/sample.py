@@ -13,9 +13,8 @@ from orchestrator.pki.authority import CA, Authority, serial_of
 from orchestrator.process.backup_state import KeeperJob
 from orchestrator.site.backup import archive
 from orchestrator.site.recovery import sealed
-from orchestrator.site.recovery.keeper import Keeper
+from orchestrator.site.recovery.keeper import Keeper, Shelf
 from orchestrator.site.recovery.keys import RecoveryKey
-from orchestrator.site.recovery.shelf import Shelf
 from tests.compat.backup_samples import CURRENT
 
 BACKUP = archive.unpack(CURRENT.read_bytes())

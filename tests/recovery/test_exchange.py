@@ -19,10 +19,10 @@ from orchestrator.site.join.endpoint import Endpoint, server_context
 from orchestrator.site.join.protocol import Denied
 from orchestrator.site.recovery import protocol
 from orchestrator.site.recovery.depot import Depot
+from orchestrator.site.recovery.gathering import ONE_ROUND_S, PATIENCE_S, Listener
 from orchestrator.site.recovery.handing_over import serve_restore
+from orchestrator.site.recovery.keeper import Shelf
 from orchestrator.site.recovery.keys import RecoveryKey
-from orchestrator.site.recovery.listener import ONE_ROUND_S, PATIENCE_S, Listener
-from orchestrator.site.recovery.shelf import Shelf
 from tests.recovery.sample import (
     BACKUP,
     CA_KEY,

@@ -3,8 +3,8 @@
 import pytest
 
 from orchestrator.site.recovery import sealed
+from orchestrator.site.recovery.keeper import Shelf
 from orchestrator.site.recovery.keys import RecoveryKey
-from orchestrator.site.recovery.shelf import Shelf
 from tests.recovery.sample import DAY_MS, KEY, SIGNER, revoking
 
 

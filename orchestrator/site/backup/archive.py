@@ -25,7 +25,6 @@ from orchestrator.config.problems import ConfigError
 from orchestrator.manifests.folder import SUFFIXES
 from orchestrator.manifests.loader import read_intent
 from orchestrator.pki.authority import CA, Authority
-from orchestrator.site.backup.host_entries import HOST_FOLDER
 from orchestrator.site.description import Site
 from orchestrator.site.host_bundle import MANIFESTS
 from orchestrator.site.install import RECORD_FILE, InstallRecord
@@ -54,6 +53,9 @@ _HEAD_BYTES = 1 << 20
 _MAX_NAME_BYTES, _MAX_PATH_BYTES = 250, 1024
 _SUFFIXES = (*SUFFIXES, ".json")
 _GZIP, _TAR, _TAR_AT = b"\x1f\x8b", b"ustar", 257
+
+HOST_FOLDER = ".host"
+"""Has the files from outside the configuration directory. It is within FILES, as the format has no other folder."""
 
 
 class BadBackup(Exception):

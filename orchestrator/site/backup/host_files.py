@@ -12,8 +12,7 @@ from dataplane.host import atomic_file
 from fsm.text import printable
 from orchestrator.config.etcd_service import BUNDLED, HOST, etcd_service
 from orchestrator.site import systemd
-from orchestrator.site.backup.archive import FILES, Backup, Entry
-from orchestrator.site.backup.host_entries import HOST_FOLDER
+from orchestrator.site.backup.archive import FILES, HOST_FOLDER, Backup, Entry
 from orchestrator.site.backup.inventory import INVENTORY, OF_HOST_ETCD, Handling, handling_of
 from orchestrator.site.backup.outside import outside_paths
 from orchestrator.site.backup.owners import owner_ids

@@ -13,7 +13,7 @@ from orchestrator.dns.providers.hook import FOLDER as HOOKS
 from orchestrator.manifests import shared
 from orchestrator.process import renewal_state
 from orchestrator.process.backup_state import SHELF
-from orchestrator.site.backup.host_entries import HOST_FOLDER
+from orchestrator.site.backup.archive import HOST_FOLDER
 from orchestrator.site.backup.restore import PROGRESS
 from orchestrator.site.shared.folders import BASE_FILE
 from orchestrator.site.shared.replicator import SNAPSHOT_FILE

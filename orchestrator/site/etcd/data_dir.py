@@ -1,5 +1,6 @@
-"""Tells whether an etcd member has completed its first start."""
+"""Tells whether an etcd member has completed its first start, and clears away what remains of a damaged one."""
 
+import shutil
 from pathlib import Path
 
 
@@ -21,3 +22,16 @@ def restored_dir(data_dir: Path) -> Path:
 def is_prepared(data_dir: Path) -> bool:
     """Return whether an etcd data directory holds a member that has completed its first start."""
     return any(data_dir.glob("member/wal/*.wal")) and not scratch_dir(data_dir).exists()
+
+
+def set_remains_aside(data_dir: Path) -> Path | None:
+    """Leave a member without data if its log or its database is missing, and return where the rest is kept."""
+    member = data_dir / "member"
+    has_log = any(member.glob("wal/*.wal"))
+    has_database = (member / "snap/db").exists()
+    # Until its first snapshot, etcd rebuilds the database from the log.
+    if not member.exists() or (has_log and (has_database or not any(member.glob("snap/*.snap")))):
+        return None
+    remains = data_dir / "member.damaged"
+    shutil.rmtree(remains, ignore_errors=True)
+    return member.rename(remains)

@@ -23,8 +23,7 @@ from orchestrator.pki.folder import Folder, read_certificate
 from orchestrator.pki.keys import key_pem
 from orchestrator.site import install, systemd
 from orchestrator.site.environment import SetupEnv
-from orchestrator.site.etcd.growth import RETRY_S
-from orchestrator.site.etcd.members import START_TIMEOUT_S
+from orchestrator.site.etcd.members import RETRY_S, START_TIMEOUT_S
 from orchestrator.site.etcd.settings import CRL_FILE, ENV_FILE, crl_setting
 from orchestrator.site.host_bundle import File, crl_file
 from orchestrator.site.join.access import EtcdAccess

@@ -15,9 +15,17 @@ from cryptography.hazmat.primitives.asymmetric.types import PublicKeyTypes
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_pem_private_key
 from cryptography.x509.oid import NameOID
 
+from fsm.records.forwarding import PortMapping
 from orchestrator.config.sections import NODE_NAME
 from orchestrator.pki.keys import USER, node_csr
-from orchestrator.site.join.exposures import SiteExposures
+
+
+class SiteExposures(msgspec.Struct, frozen=True):
+    """The ports that every server forwards, and the private addresses that it routes, each with its pool's name."""
+
+    mappings: list[PortMapping] = []
+    pool_addresses: dict[str, str] = {}
+
 
 SERVER_NAME = "join.bgplb.invalid"
 """The DNS name in the endpoint's certificate. No other certificate has it, so no member can pose as the endpoint."""

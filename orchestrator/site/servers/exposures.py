@@ -10,7 +10,7 @@ from fsm.text import name_list
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.manifests.folder import read_folder
 from orchestrator.site.join.access import KEYS, EtcdAccess
-from orchestrator.site.join.exposures import SiteExposures
+from orchestrator.site.join.protocol import SiteExposures
 from orchestrator.site.server import Server
 from orchestrator.store.schema.keys import POOL_KIND
 from orchestrator.store.schema.records import RecordError, decode

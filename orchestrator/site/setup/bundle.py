@@ -24,8 +24,8 @@ from orchestrator.site.etcd.env_file import adapt, adapted
 from orchestrator.site.etcd.members import await_member, check_restart, check_version
 from orchestrator.site.etcd.settings import CRL_FILE, ENV_FILE
 from orchestrator.site.host_bundle import File, HostBundle, bundle_files
-from orchestrator.site.kernel import check_agents_kernel
 from orchestrator.site.local_settings import with_local_settings
+from orchestrator.site.preflight import check_agents_kernel
 from orchestrator.site.waiting import wait_until
 from orchestrator.status.units import count
 from orchestrator.store.secret_files import read_secret

@@ -17,7 +17,7 @@ from orchestrator.site.environment import SetupEnv
 from orchestrator.site.errors import expected_errors
 from orchestrator.site.join.client import first_reachable
 from orchestrator.site.join.membership import known_servers
-from orchestrator.site.kernel import check_node_kernel
+from orchestrator.site.preflight import check_node_kernel
 from orchestrator.site.setup.firewall_rules import check_firewall, report_legacy_firewall, sync_openings, with_devices
 from orchestrator.site.setup.gateway import GatewayOptions, enrol_only
 from orchestrator.site.setup.host import setup_lock

@@ -35,7 +35,7 @@ from orchestrator.site.host_bundle import UNITS, HostBundle, as_yaml, bundle_fil
 from orchestrator.site.join.client import JoinClient, connect, first_reachable
 from orchestrator.site.join.membership import Membership
 from orchestrator.site.join.protocol import Denied, JoinReply, Token, user_for_key
-from orchestrator.site.kernel import check_node_kernel
+from orchestrator.site.preflight import check_node_kernel
 from orchestrator.site.recovery.handing_over import serve_restore
 from orchestrator.site.server import DISTRIBUTE_MANIFESTS
 from orchestrator.site.setup import fabric as setup_fabric

@@ -28,7 +28,7 @@ from orchestrator.site.gateway_lists import valid_manifests
 from orchestrator.site.generate import SitePlan, read
 from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.registry import Registry
-from orchestrator.site.kernel import check_kernel
+from orchestrator.site.preflight import check_kernel
 from orchestrator.site.server import (
     GROUP_FILE,
     PKI,

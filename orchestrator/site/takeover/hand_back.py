@@ -14,11 +14,10 @@ from orchestrator.kube.metallb.advertisements import ADDRESS_POOLS, selects_any
 from orchestrator.kube.metallb.ownership import MANAGED_BY, is_managed, spans_of
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION
 from orchestrator.kube.status.pools import RESERVED_SUFFIX
-from orchestrator.site.takeover import origin
+from orchestrator.site.takeover import translation
 from orchestrator.site.takeover.inventory import Annotated, Inventory
-from orchestrator.site.takeover.origin import Origin
-from orchestrator.site.takeover.steps import Change, Plan, Step, Wait, annotate, patch
-from orchestrator.site.takeover.translation import allocation_fields
+from orchestrator.site.takeover.translation import Origin, allocation_fields
+from orchestrator.site.takeover.workflow import Change, Plan, Step, Wait, annotate, patch
 
 _BEYOND_METALLB = ("reservations", "sharedPorts", "portMappings", "forwards", "outbound")
 
@@ -32,13 +31,16 @@ def plan_hand_back(cluster: Inventory, name: str) -> Plan:
     if name + RESERVED_SUFFIX in cluster.address_pools:
         text = f"IPAddressPool {name}{RESERVED_SUFFIX} still has addresses; wait until an orchestrator has removed it"
         raise BgplbError(ExitCode.REFUSED, text)
-    before = origin.origin_of(cluster, address_pool)
+    before = translation.origin_of(cluster, address_pool)
     steps: list[Step] = [*_release(cluster, address_pool, before), *_restore_services(cluster, name, before)]
     if pool is not None and (forced := cluster.key("delete-in-use")) not in pool.metadata.annotations:
         steps.append(annotate(f"allow the deletion of EIPPool {name}", POOLS, pool.metadata, {forced: "yes"}))
     steps += (announcements := [*_announce(cluster, name)])
     if before is not None:
-        annotations = dict.fromkeys((*origin.KEEP_ANNOTATIONS, cluster.key(origin.ANNOTATION))) | before.annotations
+        annotations = (
+            dict.fromkeys((*translation.KEEP_ANNOTATIONS, cluster.key(translation.ORIGIN_ANNOTATION)))
+            | before.annotations
+        )
         text = f"remove bgplb's annotations from IPAddressPool {name}"
         steps.append(annotate(text, ADDRESS_POOLS, address_pool.metadata, annotations))
     if pool is not None:
@@ -94,17 +96,17 @@ def _restore_services(cluster: Inventory, name: str, before: Origin | None) -> I
             removed = dict.fromkeys((cluster.key("eip-pool"), cluster.key("pinned"), *pin))
             kept = f", which keeps {' and '.join(sorted(service.addresses))}" if service.addresses else ""
             # Without an address and a pool's name, it could get one from any pool.
-            emptied = {METALLB_ANNOTATION: "" if service.addresses else name + origin.ADVERTISED_SUFFIX}
+            emptied = {METALLB_ANNOTATION: "" if service.addresses else name + translation.ADVERTISED_SUFFIX}
             text = f"remove bgplb's annotations from the Service {service.key}{kept}"
             yield annotate(text, SERVICES, service.metadata, removed | emptied)
-        if service.pool == name or is_halfway or service.metallb_pool == name + origin.ADVERTISED_SUFFIX:
+        if service.pool == name or is_halfway or service.metallb_pool == name + translation.ADVERTISED_SUFFIX:
             is_plain = service.key in plain and service.legacy_pool in ("", name) and service.addresses
             yield annotate("", SERVICES, service.metadata, {METALLB_ANNOTATION: None if is_plain else name})
 
 
 def _announce(cluster: Inventory, name: str) -> Iterator[Change]:
     """An advertisement with selectors needs no change: it selects the pool again once the label is gone."""
-    placeholder = name + origin.ADVERTISED_SUFFIX
+    placeholder = name + translation.ADVERTISED_SUFFIX
     for each in cluster.advertisements:
         if placeholder in (names := each.spec.get("ipAddressPools", ())):
             restored = [*dict.fromkeys(name if entry == placeholder else entry for entry in names)]

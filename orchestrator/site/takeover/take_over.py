@@ -18,10 +18,10 @@ from orchestrator.kube.metallb.ownership import MANAGED_BY, MANAGED_LABELS, is_m
 from orchestrator.kube.services.retention import is_in_pool
 from orchestrator.kube.services.service import Service
 from orchestrator.kube.status.patches import FOREIGN_POOL
-from orchestrator.site.takeover import origin
+from orchestrator.site.takeover import translation
 from orchestrator.site.takeover.inventory import Advertisement, Annotated, Inventory
-from orchestrator.site.takeover.steps import Change, Plan, Step, Wait, annotate, condition_of, patch
 from orchestrator.site.takeover.translation import allocation_fields, manifest_of, validated
+from orchestrator.site.takeover.workflow import Change, Plan, Step, Wait, annotate, condition_of, patch
 
 _NOT_OURS = {"key": MANAGED_BY, "operator": "NotIn", "values": [MANAGED_LABELS[MANAGED_BY]]}
 _NO_STATUS = "no orchestrator has reported its status"
@@ -123,7 +123,7 @@ def _without_pool(advertisement: Advertisement, name: str, labels: Mapping[str, 
     selectors = advertisement.spec.get("ipAddressPoolSelectors") or ([] if names else [{}])
     changed: Json = {}
     if name in names:
-        changed["ipAddressPools"] = [each + origin.ADVERTISED_SUFFIX if each == name else each for each in names]
+        changed["ipAddressPools"] = [each + translation.ADVERTISED_SUFFIX if each == name else each for each in names]
     if any(matches(each, labels) for each in selectors):
         narrowed = [_narrowed(each) if matches(each, labels) else each for each in selectors]
         # MetalLB refuses a selector that is listed twice.
@@ -139,13 +139,15 @@ def _adopt(cluster: Inventory, address_pool: Annotated) -> Iterator[Change]:
     if is_managed(address_pool):
         return
     known = address_pool.metadata
-    before = origin.origin_of(cluster, address_pool) or origin.Origin(
+    before = translation.origin_of(cluster, address_pool) or translation.Origin(
         address_pool.spec,
         known.labels.get(MANAGED_BY),
-        {key: value for key, value in known.annotations.items() if key in origin.KEEP_ANNOTATIONS},
+        {key: value for key, value in known.annotations.items() if key in translation.KEEP_ANNOTATIONS},
         [each.key for each in cluster.services_of(known.name) if each.metallb_pool is None],
     )
-    annotations = origin.KEEP_ANNOTATIONS | {cluster.key(origin.ANNOTATION): msgspec.json.encode(before).decode()}
+    annotations = translation.KEEP_ANNOTATIONS | {
+        cluster.key(translation.ORIGIN_ANNOTATION): msgspec.json.encode(before).decode()
+    }
     body = {"metadata": {"labels": MANAGED_LABELS, "annotations": annotations}}
     yield patch(f"label IPAddressPool {known.name} as bgplb's", ADDRESS_POOLS, known, body)
 

@@ -26,7 +26,7 @@ from orchestrator.process.clock import BootClock
 from orchestrator.site.backup.archive import EtcdContent, unpack
 from orchestrator.site.backup.restore import Progress, load_etcd, write_files
 from orchestrator.site.description import ControlHost
-from orchestrator.site.etcd.growth import update_peer_url
+from orchestrator.site.etcd.members import update_peer_url
 from orchestrator.site.etcd.users import root_access
 from orchestrator.site.generate import read
 from orchestrator.site.install import InstallConflict

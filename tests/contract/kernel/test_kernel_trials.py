@@ -22,7 +22,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.doctor.finding import Severity
 from orchestrator.doctor.kernel import check_kernel
 from orchestrator.site.environment import SetupEnv
-from orchestrator.site.kernel import check_agents_kernel, check_node_kernel
+from orchestrator.site.preflight import check_agents_kernel, check_node_kernel
 from tests.contract.kernel import feature_oracle
 from tests.contract.kernel.conftest import need
 from tests.contract.kernel.refusing_nft import refusing_nft
