@@ -2,14 +2,17 @@
 
 from collections.abc import Iterable
 from enum import Enum, auto
+from hashlib import sha256
+from ipaddress import ip_network
+from itertools import count
 
+from fsm.numbers import RouteTable
 from fsm.overlap import span
 from fsm.records import EdgeGatewaySpec, PoolSpec
-from fsm.records.return_routes import nat_addresses, next_hop
+from fsm.records.return_routes import NEXT_HOPS, nat_addresses, next_hop
 from orchestrator.expose import hiding, session_range
 from orchestrator.expose.folder import Folder
 from orchestrator.expose.homes import Homes, Place
-from orchestrator.expose.next_hops import NextHops
 from orchestrator.expose.saving import Change, changes
 from orchestrator.manifests import exposures
 from orchestrator.manifests.manifests import EIPPool
@@ -154,3 +157,29 @@ def plan_existing(folder: Folder, group: EdgeGatewaySpec) -> list[Change]:
         taken.append(session_range.allocate(folder.intent, group, pool.forwards[0].version, taken))
         manifests.append(folder.manifest(pool).with_spec(session_addresses=(taken[-1],)))
     return changes(folder, manifests)
+
+
+class NextHops:
+    """Picks the session address of a pool whose services see their clients. It needs no free LAN address. No I/O.
+
+    Hands out entries for `sessionAddresses`. `used` are those of the pools that exist.
+
+    Each depends on the servers' addresses, so two sites on one LAN differ, and a dry run shows what the command does.
+    """
+
+    def __init__(self, group: EdgeGatewaySpec, used: Iterable[str]) -> None:
+        self._site = " ".join((group.name, *sorted(edge.endpoint for edge in group.edges)))
+        self._tables = set(map(_table, used))
+
+    def pick(self, pool: str, version: int) -> str:
+        network = ip_network(NEXT_HOPS[version])
+        hashes = (sha256(f"{self._site} {pool} {attempt}".encode()).digest() for attempt in count())
+        addresses = (str(network[int.from_bytes(each) % network.num_addresses]) for each in hashes)
+        address = next(each for each in addresses if _table(each) not in self._tables)
+        self._tables.add(_table(address))
+        return address
+
+
+def _table(address: str) -> int:
+    """A host derives its routing table from the last bits."""
+    return span(address)[1] % len(RouteTable.ROUTED_HOST)

@@ -15,7 +15,7 @@ from fsm.records.lans import Lan
 from fsm.records.return_routes import is_next_hop_only
 from orchestrator.cli.main import app
 from orchestrator.client.environment import Environment
-from orchestrator.expose import known_hosts
+from orchestrator.expose import site as expose_site
 from orchestrator.manifests.example import example_manifests
 from orchestrator.manifests.folder import read_folder
 from orchestrator.store.port import Put
@@ -114,7 +114,7 @@ def play(site, seed, houses, tmp_path):
 @pytest.mark.parametrize("seed", first_in_check(1, SEEDS))
 def test_the_exposure_models_states_survive_export_and_apply(tmp_path, monkeypatch, seed):
     status = {"pools": [{"names": [{"name": NAME, "gateways": {"gw-a": each[0]}} for each in HOSTS.values()]}]}
-    monkeypatch.setattr(known_hosts, "fetch_status", lambda *_: status)
+    monkeypatch.setattr(expose_site, "fetch_status", lambda *_: status)
     monkeypatch.setattr(typer.testing, "_get_command", cache(typer.main.get_command))
     for path, ranges in LIST_FILES.items():
         (tmp_path / path.removeprefix("/run/")).write_text("\n".join(ranges[:20]))

@@ -11,7 +11,7 @@ from fsm.records.forwarding import Forward, PortMapping
 from fsm.types import NOT_MAPPED
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.expose import progress, removal
-from orchestrator.expose.selection import RemovalRequest, by_name
+from orchestrator.expose.removal import RemovalRequest, by_name
 from orchestrator.manifests.exposures import Ports
 from orchestrator.manifests.loader import Intent
 from orchestrator.manifests.skipped import Skipped

@@ -9,7 +9,7 @@ import pytest
 from fsm.records.lans import Lan
 from fsm.same_service import Surroundings, place_of, unsettled
 from orchestrator.client.errors import ExitCode
-from orchestrator.expose import known_hosts
+from orchestrator.expose import site
 from orchestrator.expose.homes import Homes
 from orchestrator.manifests.folder import read_folder
 from orchestrator.manifests.loader import digest_of
@@ -196,8 +196,8 @@ class Gateways:
 
     def __init__(self, folder, monkeypatch):
         self.folder, self.address, self.seen = folder, HOST, []
-        monkeypatch.setattr(known_hosts, "fetch_status", lambda *_: self.status())
-        monkeypatch.setattr(known_hosts, "poll_status", self.poll)
+        monkeypatch.setattr(site, "fetch_status", lambda *_: self.status())
+        monkeypatch.setattr(site, "poll_status", self.poll)
 
     def status(self):
         is_used = any("nas.lan" in text for text in files(self.folder).values())

@@ -260,9 +260,8 @@ GROUPS = {
     "deletion": Group({"orchestrator/leader/intent.py": ()}, ("tests/leader/test_intent_writes.py",)),
     "expose": Group(
         {
-            "orchestrator/expose/removal.py": ("_delete", "await_removal"),
+            "orchestrator/expose/removal.py": ("_delete", "await_removal", "open_ports", "RemovalRequest", "by_name"),
             "orchestrator/expose/closing.py": ("unconfirmed_reasons",),
-            "orchestrator/expose/selection.py": ("open_ports", "RemovalRequest", "by_name"),
         },
         ("tests/cli/test_expose_guards.py",),
     ),

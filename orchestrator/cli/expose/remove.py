@@ -9,7 +9,7 @@ from fsm.text import name_list
 from orchestrator.cli.expose import host_step
 from orchestrator.cli.expose.options import user_input
 from orchestrator.client.interrupts import noting_interrupt
-from orchestrator.expose import removal, selection
+from orchestrator.expose import removal
 from orchestrator.expose.folder import locate
 from orchestrator.expose.progress import SAVED, poll_status
 from orchestrator.expose.site import Target
@@ -44,7 +44,7 @@ def close_ports(
     else:
         print(f"no manifest exposes {ports}; not checked whether the edge has closed it")
     closed = [Ports(x.protocol, x.port, x.end_port) for pool in done.deleted for x in pool.port_mappings]
-    if others := selection.open_on_same_ports([*ranges, *closed], done.remaining):
+    if others := removal.open_on_same_ports([*ranges, *closed], done.remaining):
         print(f"note: still exposed: {name_list(map(str, others))}", file=sys.stderr)
     for forward in (each for pool in done.deleted for each in to_each_target(pool.forwards) if not each.to):
         print(f"If you opened {forward.target}/{forward.protocol} in the gateways' firewalls, you can close it again.")

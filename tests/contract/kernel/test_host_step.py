@@ -15,7 +15,7 @@ from fsm.records.two_way import ScriptCheck
 from orchestrator.expose import host_script
 from orchestrator.expose.host_program import file_name
 from orchestrator.expose.host_routes import host_routes
-from orchestrator.expose.next_hops import NextHops
+from orchestrator.expose.sessions import NextHops
 from tests.contract.kernel.conftest import inside, need
 from tests.contract.kernel.routed_site import RoutedSite, in_folder, is_dropped, script_of_release, source_of
 from tests.pinned import pinned
