@@ -20,8 +20,8 @@ lazy from orchestrator.client.status import fetch_status
 lazy from orchestrator.config.node_agent import NodeAgentConfig
 lazy from orchestrator.config.orchestrator import Kubernetes, OrchestratorConfig
 lazy from orchestrator.config.sections import AgentConfig, DaemonConfig
-lazy from orchestrator.doctor.build import check_age
 lazy from orchestrator.doctor.finding import Finding, Severity, fail, skipped
+lazy from orchestrator.doctor.host import check_age
 
 COLOURS = {"ok": "green", "skipped": "dim", "warn": "yellow", "FAIL": "bold red"}
 
@@ -169,9 +169,9 @@ async def _run_checks(
 
     They run in dependency order, so that root causes come first.
     """
-    from orchestrator.doctor import conflicts, etcd_exposure, files, host, network, store
-    from orchestrator.doctor.kernel import check_kernel
-    from orchestrator.doctor.tunnels import check_tunnels
+    from orchestrator.doctor import conflicts, files, host, network, store
+    from orchestrator.doctor.host import check_kernel
+    from orchestrator.doctor.network import check_tunnels
 
     configurations, findings = files.read_configurations(env.etc)
     if not findings and kubeconfig is None:
@@ -180,7 +180,7 @@ async def _run_checks(
     yield findings
     yield host.check_clock()
     yield check_age(read_build(), env.wall_ms())
-    yield etcd_exposure.check_revocation_list(env.etc)
+    yield store.check_revocation_list(env.etc)
     checked = list[object]()
     health: list[Finding] = []
     for role, configured in configurations.items():
@@ -195,7 +195,7 @@ async def _run_checks(
             checked.append(config.etcd.endpoints)
             yield [each for each in health if not repeated or each.word != Severity.OK]
             if config.etcd.endpoints[0].startswith("https:") and all(each.word != Severity.FAIL for each in health):
-                yield await etcd_exposure.check_exposure(role, config.etcd, env.clock)
+                yield await store.check_exposure(role, config.etcd, env.clock)
             yield await network.check_etcd_ports(config.etcd)
         if kernel and isinstance(config, AgentConfig):
             yield await check_kernel(config)
@@ -218,13 +218,13 @@ def _passed(findings: Iterable[Finding]) -> bool:
 
 
 async def _check_daemon(role: str, config: DaemonConfig) -> AsyncIterator[Iterable[Finding]]:
-    from orchestrator.doctor import conflicts, daemons, egress, host, network
+    from orchestrator.doctor import conflicts, daemons, host, network
     from orchestrator.doctor.notifications import check_dns, check_notifications
 
     yield host.check_disk(config)
-    compute = egress.is_compute_node(config)
+    compute = host.is_compute_node(config)
     if isinstance(config, NodeAgentConfig) and config.egress is not None:
-        yield await egress.check_firewall(config.egress, compute=compute)
+        yield await host.check_fabric_firewall(config.egress, compute=compute)
     if compute:
         yield host.check_compute_programs()
         yield network.check_networkd()

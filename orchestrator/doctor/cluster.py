@@ -1,4 +1,4 @@
-"""Kubernetes checks: the platform's settings, the status of bgplb's resources, and their consistency with MetalLB's."""
+"""Kubernetes checks: the platform, the Secrets, bgplb's resources, and their consistency with MetalLB's."""
 
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
@@ -8,16 +8,15 @@ from msgspec.json import Decoder
 from fsm.overlap import intersects, span
 from fsm.ports import Clock
 from fsm.text import name_list
-from orchestrator.doctor.balancer_objects import read_balancers
-from orchestrator.doctor.balancers import PART, BalancerChecks
-from orchestrator.doctor.cluster_keys import check_keys
+from orchestrator.doctor.balancers import PART, BalancerChecks, read_balancers
 from orchestrator.doctor.finding import Finding, Severity, fail, ok, skipped, warn
-from orchestrator.doctor.platform_objects import read_platform
-from orchestrator.doctor.platforms import check_platform
+from orchestrator.doctor.platforms import check_platform, read_platform
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer, Lister
-from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, SERVICES, Object, Resource
+from orchestrator.kube.api.resources import DEPLOYMENTS, GROUPS, PEERS, POOLS, ROUTES, SERVICES, Object, Resource
 from orchestrator.kube.detach import BINDING, is_installed
+from orchestrator.kube.enrolment import report
+from orchestrator.kube.enrolment.secrets import IDENTITY, LOGINS, KeptSecret
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.metallb.address_ranges import merge, subtract
 from orchestrator.kube.metallb.advertisements import EXCLUDE_SELECTOR, KINDS, METALLB, labels_of, selects_any
@@ -213,3 +212,44 @@ def check_advertisements(kind: str, advertisements: Objects, pools: Objects, met
     advice = f"list its pools in ipAddressPools, or exclude ours: {EXCLUDE_SELECTOR}"
     fix = f"kubectl edit {kind.lower()} {selecting[0]}: {advice}"
     return fail("metallb", f"{kind} {name_list(selecting)} also announces bgplb's pools", fix)
+
+
+CHART_LABEL = "app.kubernetes.io/part-of=bgplb"
+KEYS_PART = "keys"
+
+
+async def check_keys(api: Api, clock: Clock) -> list[Finding]:
+    """Return one finding if the chart is installed with the value `server`, and otherwise none.
+
+    It needs none of bgplb's pods, which may be unable to start.
+    """
+    try:
+        deployments = await Lister(api, clock).read(DEPLOYMENTS, Decoder(Object).decode, labels=CHART_LABEL)
+        return [await _check(api, each.metadata.namespace) for each in deployments if _joins(each)]
+    except ApiError as error:
+        return [skipped(KEYS_PART, str(error), "use an administrator's credentials with --kubeconfig")]
+
+
+def _joins(deployment: Object) -> bool:
+    containers = deployment.spec["template"]["spec"]["containers"]
+    return any(each.get("command", [])[1:3] == ["cluster", "enroller"] for each in containers)
+
+
+async def _check(api: Api, namespace: str) -> Finding:
+    for warning in await report.published(api, namespace):
+        return (fail if warning.urgent else warn)(KEYS_PART, warning.detail, warning.fix)
+    fix = f"a running enroller restores it; {report.logs_hint(namespace)}"
+    for layout in (IDENTITY, LOGINS):
+        stored = await KeptSecret(api, namespace, layout).read()
+        intact = [name for name, secret in stored.items() if layout.is_intact(secret.data)]
+        if not intact and layout is IDENTITY:
+            return fail(KEYS_PART, report.LOST_KEY, f"if the cluster had joined, {report.LOST_KEY_FIX}")
+        if not intact:
+            return fail(KEYS_PART, f"the Secret {layout.name} has no keys, so no orchestrator can start", fix)
+        if layout.name not in intact:
+            return warn(
+                KEYS_PART, f"the Secret {layout.name} has no keys; only the chart's Secret {layout.spare} does", fix
+            )
+        if len(intact) < len(stored):
+            return warn(KEYS_PART, f"the Secret {layout.spare}, the spare of {layout.name}, has no keys", fix)
+    return ok(KEYS_PART, f"the Secrets {IDENTITY.name} and {LOGINS.name} are intact")

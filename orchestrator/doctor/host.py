@@ -1,20 +1,30 @@
-"""Host checks: clock, disk, installed programs and kernel prerequisites."""
+"""Host checks: clock, disk, installed programs, the age of the build, and the kernel's features and prerequisites."""
 
 import ctypes
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
-from dataplane.errors import ProgramMissing
+from dataplane.errors import DataplaneError, ProgramMissing
+from dataplane.firewall.advice import one_line
+from dataplane.firewall.host_rules import missing_rules
+from dataplane.firewall.openings import fabric_traffic
 from dataplane.host import programs
 from dataplane.host.distribution import install_advice
 from dataplane.host.programs import Program, path_of
-from dataplane.kernel_needs import has_wireguard
+from dataplane.host.sysctl import NET
+from dataplane.kernel_needs import EDGE, TENANTS, Needs, assess, has_wireguard, node_needs
 from dataplane.netlink.netlink import Netlink
+from dataplane.nft.features import COUNTER
+from dataplane.nft.path_table import Handshakes
+from fsm.problems import WarningKind
+from orchestrator.build import Build
+from orchestrator.config.egress import Egress
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig, DaemonConfig
-from orchestrator.doctor.finding import Finding, fail, ok, warn
+from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.gateway import lan_tracker
 from orchestrator.gateway.state import NODE_STATE, NodeState
 from orchestrator.process.clock import wall_ms
@@ -184,3 +194,59 @@ async def check_gateway(config: NodeAgentConfig) -> list[Finding]:
         text = "lan.targets is empty: a LAN failure cannot be attributed to one gateway"
         findings.append(warn("lan", text, "add a node that is always up, the same one on all gateways"))
     return findings
+
+
+def check_age(build: Build | None, now_ms: int) -> Iterator[Finding]:
+    """Check the age of the parts that a package or an image brings, which the host's updates do not reach.
+
+    The daemons give the same warning, but this also covers a host that runs none.
+    """
+    if build is not None:
+        found = WarningKind.OUTDATED_PARTS.report(date=build.parts_date)
+        yield warn(found.kind, found.detail, found.fix) if build.is_outdated(now_ms) else ok(found.kind, found.detail)
+
+
+async def check_kernel(config: AgentConfig) -> list[Finding]:
+    """Fail for a missing feature that the agent always needs, and warn of one that only some options need."""
+    roles, net_dir = [EDGE], NET
+    if isinstance(config, NodeAgentConfig):
+        egress, net_dir = config.egress, config.net_sysctl_dir
+        tenants = bool(egress and egress.tenants)
+        roles = node_needs(compute=is_compute_node(config), egress=egress is not None, tenants=tenants)
+    if not config.tunnel_filter.enabled and roles[0] is not TENANTS:
+        roles[0] = _without_filter(roles[0])
+    found = await assess(roles, config.wireguard.backend, net_dir)
+    findings = [(fail if each.stops else warn)("kernel", each.text, each.fix) for each in found.lacks]
+    if found.not_checked:
+        findings.append(skipped("kernel", found.not_checked, "run this as root, with CAP_NET_ADMIN and CAP_SYS_ADMIN"))
+    what = "SRv6 and VRF, and all else" if TENANTS in roles else "all"
+    return findings or [ok("kernel", f"has {what} that {' with '.join(each.role for each in roles)} uses")]
+
+
+def _without_filter(needs: Needs) -> Needs:
+    required = tuple(each for each in needs.required if each != COUNTER)
+    return replace(needs, required=required, optional={**needs.optional, COUNTER: "traffic figures"})
+
+
+def is_compute_node(config: DaemonConfig) -> bool:
+    """Return whether the daemon is a node agent that only serves tenants, and so needs neither BIRD nor a tunnel."""
+    if not isinstance(config, NodeAgentConfig):
+        return False
+    has_tunnels = False
+    with suppress(StateFileError):  # the agent reports a damaged file
+        has_tunnels = bool(load(config.state_dir / NODE_STATE, NodeState, NodeState()).base.tunnels)
+    return config.is_compute_node(has_tunnels=has_tunnels)
+
+
+async def check_fabric_firewall(egress: Egress, *, compute: bool, namespace: str | None = None) -> list[Finding]:
+    """Check that the host's firewall admits the fabric's traffic."""
+    try:
+        listing = await Handshakes(namespace).listing()
+    except DataplaneError as error:
+        return [skipped("fabric", f"the firewall is not checked: {error}", "run as root, with nftables installed")]
+    tenants = compute or bool(egress.tenants)
+    traffic = fabric_traffic(egress.interface, egress.segments, egress.router, egress.address, tenants=tenants)
+    if rules := missing_rules(listing, traffic, forwarding=False):
+        fix = f"repeat 'bgplb join' with --open-firewall, or run: {one_line(rules)}"
+        return [fail("fabric", f"the firewall blocks tenants' traffic or BFD on {egress.interface}", fix)]
+    return [ok("fabric", f"the firewall admits SRv6 on {egress.interface}")]

@@ -1,11 +1,15 @@
 """Checks of a host's network set-up: packet forwarding, etcd's ports, tunnels, and programs that interfere."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import closing, suppress
 from pathlib import Path
 from urllib.parse import urlsplit
 
+from birdctl import names
+from birdctl.client import BirdClient
+from birdctl.commands import Bird
+from birdctl.errors import BirdError
 from dataplane.errors import DataplaneError
 from dataplane.firewall.erasers import find_erasers, find_mark_users
 from dataplane.firewall.evaluation import Firewall
@@ -21,9 +25,11 @@ from dataplane.wireguard.kernel import KernelWireGuard
 from dataplane.wireguard.userspace import UserspaceWireGuard
 from fsm.health.causes import OUTDATED_SCRIPT
 from fsm.health.skipped import KEPT_PORT, NO_FAMILY
+from fsm.ports import Clock
+from fsm.records import Tunnel
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import AgentConfig, Etcd
-from orchestrator.doctor.finding import Finding, fail, skipped, warn
+from orchestrator.doctor.finding import Finding, fail, ok, skipped, warn
 from orchestrator.gateway.marks import with_mask
 from orchestrator.gateway.state import NODE_STATE, NodeState
 from orchestrator.monitor.path.filters import closed_ports
@@ -150,3 +156,38 @@ async def tunnel_advice(gateway: str, now_s: float, namespace: str | None = None
     finally:
         await netlink.close()
     return hint
+
+
+CONNECT_S, POLL_S = 4.0, 0.25
+"""A session that is just starting gets this long."""
+
+
+async def check_tunnels(config: NodeAgentConfig, clock: Clock) -> list[Finding]:
+    """Return a finding for the tunnel to each edge. Other checks fail without a tunnel, BIRD or the state file.
+
+    BFD ends a tunnel's BGP session unless packets pass in both directions.
+    """
+    client = BirdClient(config.bird.socket, timeout_s=1.0, read_only=True)
+    try:
+        tunnels = load(config.state_dir / NODE_STATE, NodeState, NodeState()).base.tunnels
+        deadline_s = clock.now() + CONNECT_S
+        while (down := await _without_session(Bird(client), tunnels)) and clock.now() < deadline_s:
+            await clock.sleep(POLL_S)
+    except BirdError, StateFileError:
+        return []
+    finally:
+        await client.close()
+    return [_failure(each) if each in down else ok("tunnel", f"the tunnel to {each.name} is up") for each in tunnels]
+
+
+async def _without_session(bird: Bird, tunnels: Sequence[Tunnel]) -> list[Tunnel]:
+    established = {row.name for row in await bird.protocols() if row.up}
+    return [tunnel for tunnel in tunnels if names.session_protocol(tunnel.name) not in established]
+
+
+def _failure(tunnel: Tunnel) -> Finding:
+    fix = (
+        f"UDP to port {tunnel.port} of {tunnel.endpoint}, and its replies, must pass this host's firewall, the router "
+        f"and both providers; if they do, check that bgplb-edge-agent and bgplb-bird run on {tunnel.name}"
+    )
+    return fail("tunnel", f"the tunnel to {tunnel.name} is down: it has no BGP session", fix)

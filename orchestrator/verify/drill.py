@@ -1,6 +1,8 @@
 """The failover drill: move a real pool to its standby and back, and count the connections that fail."""
 
 import asyncio
+import socket
+import struct
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -9,6 +11,7 @@ from pathlib import Path
 from statistics import median
 from xml.etree import ElementTree
 
+from dataplane.host.namespace import in_namespace
 from dataplane.host.programs import start_script
 from fsm.shards import pool_name
 from orchestrator.client.environment import Environment
@@ -19,7 +22,6 @@ from orchestrator.status.document import PoolStatus
 from orchestrator.status.shards import by_shard
 from orchestrator.verify import loss, tcp_connect
 from orchestrator.verify.application import Reply, Result
-from orchestrator.verify.open_connection import open_connection
 from orchestrator.verify.picture import Chart, Point, draw
 from orchestrator.verify.readiness import find_obstacle
 
@@ -286,3 +288,52 @@ def junit(steps: Sequence[Step], seconds: float) -> str:
         case = ElementTree.SubElement(suite, "testcase", classname="failover", name=step.name)
         ElementTree.SubElement(case, "system-out" if step.ok else "failure").text = step.text
     return ElementTree.tostring(suite, encoding="unicode", xml_declaration=True) + "\n"
+
+
+CONNECT_TIMEOUT_S = 4.0
+PROBE_INTERVAL_S, PROBES = 1, 3
+"""The kernel's keepalive probes fail the connection after so many without an answer."""
+POLL_S, MAX_POLLS = 0.2, 25
+RECENT_MS = 1000
+LAST_ACK_OFFSET, INFO_BYTES = 56, 60
+"""`tcpi_last_ack_recv` in the kernel's `tcp_info`: the time since the last ACK, in ms."""
+
+
+@contextmanager
+def open_connection(address: str, port: int, namespace: str | None) -> Iterator[Callable[[], str]]:
+    """Connect, and yield a function that returns why the connection is broken, or "". Raises OSError.
+
+    Call that only after the connection has been idle for two seconds.
+    """
+    with in_namespace(namespace):
+        sock = socket.socket(socket.AF_INET6 if ":" in address else socket.AF_INET)
+    with sock:
+        sock.settimeout(CONNECT_TIMEOUT_S)
+        sock.connect((address, port))
+        yield lambda: _failure(sock)
+
+
+def _failure(sock: socket.socket) -> str:
+    """A host that does not know the connection answers a keepalive probe with a reset, or not at all.
+
+    If the service sends something or closes an idle connection, that has come the whole way too.
+    """
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPCNT, PROBES)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_INTERVAL_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_INTERVAL_S)
+    sock.settimeout(POLL_S)
+    for _ in range(MAX_POLLS):
+        try:
+            sock.recv(4096)
+        except ConnectionResetError:
+            return "was reset"
+        except OSError as error:
+            if error.errno is not None:  # the kernel has given up; otherwise only POLL_S has passed
+                break
+            info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, INFO_BYTES)
+            if struct.unpack_from("I", info, LAST_ACK_OFFSET)[0] < RECENT_MS:
+                return ""
+        else:
+            return ""
+    return "gets no answer"

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from orchestrator.doctor.pseudonyms import Pseudonyms
+from orchestrator.doctor.bundle import Pseudonyms
 
 SURROUNDINGS = [
     "{}",

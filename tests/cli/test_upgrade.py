@@ -14,7 +14,7 @@ from dataplane.errors import ProgramMissing
 from orchestrator.build import Build
 from orchestrator.client.errors import BgplbError
 from orchestrator.config.etcd_service import BUNDLED, HOST
-from orchestrator.doctor.build import check_age
+from orchestrator.doctor.host import check_age
 from orchestrator.leader.upgrades import TurnResponder
 from orchestrator.site import install
 from orchestrator.site.description import ControlHost

@@ -17,7 +17,7 @@ from orchestrator.cli.verify import command
 from orchestrator.client.errors import BgplbError
 from orchestrator.verify import application, clients, drill, loss
 from orchestrator.verify.application import Reply, Result
-from orchestrator.verify.open_connection import open_connection
+from orchestrator.verify.drill import open_connection
 from orchestrator.verify.picture import Point
 from orchestrator.verify.protocols import Protocol
 from tests.waiting import until

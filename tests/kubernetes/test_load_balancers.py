@@ -17,8 +17,7 @@ from typer.testing import CliRunner
 
 from orchestrator.cli.environment import Environment
 from orchestrator.cli.main import app
-from orchestrator.doctor.balancer_objects import Balancers
-from orchestrator.doctor.balancers import BalancerChecks
+from orchestrator.doctor.balancers import BalancerChecks, Balancers
 from orchestrator.kube.api.resources import BasicMetadata, Metadata, Object
 from orchestrator.kube.metallb.classes import RECOMMENDED_CLASS
 from orchestrator.kube.metallb.ownership import MANAGED_LABELS

@@ -12,8 +12,7 @@ from typer.testing import CliRunner
 from fsm.health import platform_settings as settings
 from orchestrator.cli.environment import Environment
 from orchestrator.cli.main import app
-from orchestrator.doctor.platform_objects import AgentSettings, Item, Platform
-from orchestrator.doctor.platforms import check_platform
+from orchestrator.doctor.platforms import AgentSettings, Item, Platform, check_platform
 from tests.docs.pages import read_page
 from tests.kubernetes.chart import objects
 from tests.kubernetes.cluster import ControlPlane

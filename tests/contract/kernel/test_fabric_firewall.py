@@ -12,8 +12,8 @@ from dataplane.firewall import host_firewall
 from dataplane.firewall.host_rules import missing_rules
 from dataplane.firewall.openings import EGRESS_PROBES, fabric_traffic
 from orchestrator.config.egress import Egress
-from orchestrator.doctor.egress import check_firewall
 from orchestrator.doctor.finding import Severity
+from orchestrator.doctor.host import check_fabric_firewall
 from tests.contract.kernel.conftest import inside
 from tests.pinned import unavailable
 
@@ -61,12 +61,14 @@ async def test_rules_for_egress_are_added_once_restored_and_removed(namespace, t
 async def test_a_rule_for_new_connections_does_not_admit_untracked_srv6_and_a_ban_keeps_its_place(namespace, tmp_path):
     rules = 'ip6 saddr 2001:db8:bad::/48 drop; iifname "fab0" ct state new accept; counter drop'
     inside(namespace, "nft", f"table inet own {{ chain in {{ type filter hook input priority 0; {rules}; }}; }}")
-    (finding,) = await check_firewall(EGRESS, compute=True, namespace=namespace)
+    (finding,) = await check_fabric_firewall(EGRESS, compute=True, namespace=namespace)
     assert finding.word == Severity.FAIL
     inside(namespace, "sh", "-ec", finding.cure.partition("or run: ")[2])
     listing = await host_firewall.list_ruleset(namespace)
     assert listing.index("2001:db8:bad::/48") < listing.index(EGRESS.segments) < listing.index("counter drop")
-    assert [each.word for each in await check_firewall(EGRESS, compute=True, namespace=namespace)] == [Severity.OK]
+    assert [each.word for each in await check_fabric_firewall(EGRESS, compute=True, namespace=namespace)] == [
+        Severity.OK
+    ]
 
 
 @pytest.mark.system

@@ -20,7 +20,7 @@ from orchestrator.config.egress import Egress
 from orchestrator.config.files import load
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.doctor.finding import Severity
-from orchestrator.doctor.kernel import check_kernel
+from orchestrator.doctor.host import check_kernel
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.preflight import check_agents_kernel, check_node_kernel
 from tests.contract.kernel import feature_oracle
@@ -154,7 +154,7 @@ async def test_a_broken_nft_is_not_taken_for_a_missing_module(env, messages, mon
 @pytest.mark.parametrize("dropped", ["-sys_admin", "-sys_admin,-net_admin"])
 def test_without_privileges_doctor_says_not_checked(env, dropped):
     configure(env, "node-agent", egress=FABRIC)
-    code = "import asyncio, sys; from orchestrator.doctor import kernel as k; from orchestrator.config.files import *"
+    code = "import asyncio, sys; from orchestrator.doctor import host as k; from orchestrator.config.files import *"
     code += "\nprint(*asyncio.run(k.check_kernel(load(Path(sys.argv[1]), k.NodeAgentConfig))), sep='\\n')"
     command = "setpriv", f"--bounding-set={dropped}", sys.executable, "-c", code, env.etc / "node-agent.yaml"
     (line,) = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True).stdout.splitlines()
