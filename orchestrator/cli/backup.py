@@ -12,9 +12,9 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.common import as_root
 from orchestrator.cli.environment import environment
 from orchestrator.cli.results import Result, with_result
+from orchestrator.cli.setup_steps import as_root
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 lazy from dataplane.host import atomic_file

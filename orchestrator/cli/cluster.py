@@ -6,7 +6,6 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.common import as_root
 from orchestrator.cli.enrolment import (
     DEFAULT_GROUP,
     ComputeNodesOption,
@@ -16,6 +15,7 @@ from orchestrator.cli.enrolment import (
 )
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.results import with_result
+from orchestrator.cli.setup_steps import as_root
 from orchestrator.cli.takeover import hand_back, take_over
 from orchestrator.client.errors import BgplbError, ExitCode
 

@@ -6,9 +6,9 @@ import sys
 import typer
 
 from orchestrator.cli import join
-from orchestrator.cli.common import OpenFirewallOption, reporting
 from orchestrator.cli.environment import environment
 from orchestrator.cli.imports import import_structlog_without_rich
+from orchestrator.cli.setup_steps import OpenFirewallOption, reporting
 from orchestrator.client.errors import BgplbError
 
 

@@ -7,9 +7,9 @@ from typing import Annotated
 import typer
 
 from dataplane.firewall import firewalld, host_firewall
-from orchestrator.cli.common import as_root, reporting
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.results import Result, with_result
+from orchestrator.cli.setup_steps import as_root, reporting
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.process.progress import with_progress
 from orchestrator.site import firewall_service

@@ -1,4 +1,4 @@
-"""`bgplb gateway`: take a gateway out of service and back, or remove it."""
+"""`bgplb gateway`: take a gateway out of service and back, mark it as a backup, or remove it."""
 
 import re
 from pathlib import Path
@@ -7,17 +7,71 @@ from typing import Annotated
 import typer
 
 from fsm.text import name_list
-from orchestrator.cli.common import as_root
 from orchestrator.cli.completion import complete_gateways
 from orchestrator.cli.connections import Connections, ConnectionsOption, finish_drain
 from orchestrator.cli.environment import ConfigOption, ReasonOption, command_group, environment
-from orchestrator.cli.gateway_backup import backup
+from orchestrator.cli.expose.options import Group, Manifests
 from orchestrator.cli.preview import DryRun, Yes, preview_drain, warn_of_hosted
 from orchestrator.cli.results import Result, answered, with_result
 from orchestrator.cli.seconds import not_nan
+from orchestrator.cli.setup_steps import as_root, reporting
 from orchestrator.client.errors import BgplbError, ExitCode
 lazy from orchestrator.client.interrupts import leaves_behind
 lazy from orchestrator.client.requests import submit
+
+
+@with_result
+def backup(
+    ctx: typer.Context,
+    gateway: Annotated[
+        str, typer.Argument(metavar="GATEWAY", autocompletion=complete_gateways, help="Name of the gateway.")
+    ],
+    *,
+    is_backup: Annotated[bool, typer.Option("--backup/--no-backup", help="Set the mark, or remove it.")] = True,
+    group: Group = None,
+    manifests: Manifests = None,
+) -> Result:
+    """Use a gateway only while no other can hold a pool, for example because its line is metered.
+
+    Run it on the server. Pools that are on that gateway move to another. After a failover they return by
+    themselves. A pool's own order, from `expose --via`, overrides the mark.
+
+    \b
+    Examples:
+      bgplb gateway backup gw-b
+      bgplb gateway backup gw-b --no-backup
+    """
+    from fsm.text import name_list
+    from orchestrator.config.problems import ConfigError, quoted
+    from orchestrator.expose import server
+    from orchestrator.expose.folder import locate, locked
+    from orchestrator.site import gateway_lists
+
+    env = reporting(environment(ctx))
+    with locked(locate(env, manifests)) as folder:
+        spec = folder.group(group)
+        if gateway not in (*spec.gateways, *(() if is_backup else spec.backups)):
+            text = (
+                f"GATEWAY: {quoted(gateway)}: must be a gateway that has joined; there are: {name_list(spec.gateways)}"
+            )
+            raise BgplbError(ExitCode.BAD_INPUT, text)
+        backups = [name for name in spec.backups if name != gateway] + [gateway] * is_backup
+        if set(backups) != set(spec.backups):
+            try:
+                gateway_lists.set_fields(folder.path, spec.name, {"backupGateways": backups or None})
+            except ConfigError as error:
+                raise BgplbError(ExitCode.BAD_INPUT, str(error)) from error
+            server.note_other_orchestrators(env)
+    if not is_backup:
+        print(f"{gateway} is not a backup")
+    elif set(backups).issuperset(spec.gateways):
+        print(f"{gateway} is a backup, but so are all gateways, which leaves them equal")
+    else:
+        print(f"{gateway} is a backup: pools leave it once another gateway has worked for {spec.failback_delay_s} s")
+    if own := [pool.name for pool in folder.intent.pools_of(spec) if gateway in pool.gateways]:
+        print(f"These keep their own order of gateways: {name_list(own)}")
+    return {"changed": set(backups) != set(spec.backups), "gateway": gateway}
+
 
 app = command_group("Take a gateway out of service for maintenance, or remove it.")
 

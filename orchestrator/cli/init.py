@@ -11,10 +11,10 @@ from pydantic import TypeAdapter
 
 from dataplane.firewall.openings import Opening
 from orchestrator.build import released_chart
-from orchestrator.cli.common import OpenFirewallOption, changing_host
 from orchestrator.cli.environment import environment
 from orchestrator.cli.output import Format, FormatOption, print_structured
 from orchestrator.cli.recovery import key_message, new_key
+from orchestrator.cli.setup_steps import OpenFirewallOption, changing_host
 from orchestrator.cli.token import DEFAULT_TTL, HAS_CLUSTER, invitation
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode

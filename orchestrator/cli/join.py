@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from fsm.targets import Target
-from orchestrator.cli.common import OpenFirewallOption, Role, changing_host
 from orchestrator.cli.doctor import failed_checks
 from orchestrator.cli.environment import environment
 from orchestrator.cli.init import LocalAddressOption, parse_endpoint, running_message
 from orchestrator.cli.results import Result, with_result
+from orchestrator.cli.setup_steps import OpenFirewallOption, Role, changing_host
 from orchestrator.cli.terminal import ask, is_typed, read_secret
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.config.node_agent import MAX_LAN_TARGETS

@@ -5,10 +5,10 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from orchestrator.cli.common import as_root
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.output import Format, FormatOption, print_structured
 from orchestrator.cli.results import with_result
+from orchestrator.cli.setup_steps import as_root
 from orchestrator.client.errors import BgplbError, ExitCode
 lazy from orchestrator.site.environment import SetupEnv
 

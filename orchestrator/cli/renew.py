@@ -4,9 +4,9 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.common import changing_host
 from orchestrator.cli.environment import environment
 from orchestrator.cli.results import Result, with_result
+from orchestrator.cli.setup_steps import changing_host
 
 
 @with_result

@@ -11,12 +11,12 @@ from typing import Annotated
 import typer
 
 from orchestrator.cli.backup import STANDARD_STREAM
-from orchestrator.cli.common import OpenFirewallOption, changing_host
 from orchestrator.cli.environment import environment
 from orchestrator.cli.init import LocalAddressOption, move_instructions, parse_endpoint, running_message
 from orchestrator.cli.recovery import key_message, new_key
 from orchestrator.cli.reset import reset
 from orchestrator.cli.results import Result, with_result
+from orchestrator.cli.setup_steps import OpenFirewallOption, changing_host
 from orchestrator.cli.terminal import is_typed, read_secret
 from orchestrator.cli.token import DEFAULT_TTL, invitation
 from orchestrator.client.environment import Environment

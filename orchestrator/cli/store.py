@@ -7,9 +7,9 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.common import reporting
 from orchestrator.cli.environment import ConfigOption, command_group, environment
 from orchestrator.cli.results import with_result
+from orchestrator.cli.setup_steps import reporting
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.site.etcd import generation
 

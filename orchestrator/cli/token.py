@@ -10,11 +10,11 @@ from typing import Annotated
 import typer
 
 from orchestrator.build import released_chart
-from orchestrator.cli.common import Role, as_root
 from orchestrator.cli.durations import parse_duration
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.output import Format, FormatOption, print_structured, table
 from orchestrator.cli.results import Result, with_result
+from orchestrator.cli.setup_steps import Role, as_root
 from orchestrator.cli.terminal import is_typed
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode

@@ -9,9 +9,9 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.common import changing_host
 from orchestrator.cli.environment import environment
 from orchestrator.cli.results import Result, with_result
+from orchestrator.cli.setup_steps import changing_host
 from orchestrator.cli.terminal import is_typed
 from orchestrator.client.errors import BgplbError, ExitCode
 lazy from orchestrator.cli.recovery import key_message, new_key

@@ -8,8 +8,7 @@ from fsm.types import HANDOVER_VERB, PING_VERB
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.interrupts import leaves_behind
-from orchestrator.client.request_delivery import LEASE_TTL_S, POLL_S, RESPONSE_TIMEOUT_S
-from orchestrator.client.requests import require_known, submit
+from orchestrator.client.requests import LEASE_TTL_S, POLL_S, RESPONSE_TIMEOUT_S, require_known, submit
 from orchestrator.client.sources import read_keys
 from orchestrator.config.cli import CliConfig
 from orchestrator.status.records import Reader

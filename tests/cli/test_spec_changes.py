@@ -10,7 +10,7 @@ from fsm.records.address_lists import LIST_TYPE
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.specs import LabelRequirement
-from orchestrator.client.spec_changes import manifest_fields, spec_changes
+from orchestrator.client.manifests import manifest_fields, spec_changes
 from orchestrator.config.problems import inner_models
 from orchestrator.manifests.egress import NetworkEgressPolicyManifestSpec, NetworkGatewayManifestSpec
 from orchestrator.manifests.folder import read_folder

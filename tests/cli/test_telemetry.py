@@ -7,7 +7,7 @@ import pytest
 
 from fsm.records import AgentRecord, EdgeGatewaySpec
 from fsm.records.telemetry import MAX_POOLS, FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
-from orchestrator.cli.status_telemetry import show_traffic, show_tunnels
+from orchestrator.cli.status_tables import show_traffic, show_tunnels
 from orchestrator.status.units import scaled
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.port import Change

@@ -12,7 +12,7 @@ import pytest
 from cryptography import x509
 from msgspec.structs import asdict, replace
 
-from orchestrator.cli.common import Role
+from orchestrator.cli.setup_steps import Role
 from orchestrator.pki.authority import CA, Authority
 from orchestrator.pki.keys import build_csr, new_key
 from orchestrator.process.clock import BootClock

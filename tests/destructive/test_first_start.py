@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from orchestrator.cli import etcd_prepare
+from orchestrator.cli import etcd
 from orchestrator.daemons import etcd_first_start
 from orchestrator.daemons.etcd_first_start import FirstStart
 from orchestrator.site.etcd.data_dir import scratch_dir
@@ -66,10 +66,10 @@ def prepare(host, monkeypatch):
     def run(settings):
         for name, value in (settings | {"ETCD_DATA_DIR": str(host.new.data_dir), "BGPLB_ETCD_USERS": ""}).items():
             monkeypatch.setenv(name, value)
-        etcd_prepare.prepare(None)
+        etcd.prepare(None)
         return [each.rpartition("/")[2] for each in host.events]
 
-    host.patch(etcd_prepare, "environment", lambda _: host.env)
+    host.patch(etcd, "environment", lambda _: host.env)
     host.patch(etcd_first_start, "FirstStart", lambda *_: SimpleNamespace(run=host.async_step("first start", [])))
     write_member(host.new.data_dir, "site")
     return run

@@ -9,7 +9,7 @@ import pytest
 from fsm.records import Request
 from fsm.types import PING_VERB, REQUEST_LIFETIME_S
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.request_delivery import CANCELLED, RESPONSE_TIMEOUT_S, UNKNOWN, Delivery
+from orchestrator.client.requests import CANCELLED, RESPONSE_TIMEOUT_S, UNKNOWN, Delivery
 from orchestrator.leader.housekeeping import PING_RETENTION_S
 from orchestrator.store.port import Delete, Grant
 from tests.contract.store.fake import FakeStore

@@ -10,8 +10,7 @@ import typer
 from fsm.records import PoolSpec
 from fsm.text import name_list
 from orchestrator.cli.expose import host_step
-from orchestrator.cli.expose.access import Access, inheritance_notes
-from orchestrator.cli.expose.list_changes import list_changes
+from orchestrator.cli.expose.access import Access, inheritance_notes, list_changes
 from orchestrator.cli.expose.options import user_input
 from orchestrator.cli.expose.report import print_warnings, report
 from orchestrator.cli.terminal import is_typed

@@ -1,24 +1,52 @@
-"""`bgplb expose`: add, list and remove port forwards by editing the manifest folder."""
+"""`bgplb expose`: add, list and remove port forwards by editing the manifest folder, and confirm a backend's device."""
 
+from contextlib import suppress
+from ipaddress import ip_address
 from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup
 
-from orchestrator.cli.common import OpenFirewallOption, reporting
 from orchestrator.cli.completion import complete_pools
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose import flags, lan
-from orchestrator.cli.expose.confirm import confirm
 from orchestrator.cli.expose.options import Address, DryRun, Group, Ipv6, Manifests, Wait, user_input
 from orchestrator.cli.output import Format, OutputOption, print_structured
 from orchestrator.cli.results import Result, with_result
+from orchestrator.cli.setup_steps import OpenFirewallOption, reporting
+from orchestrator.client.errors import BgplbError, ExitCode
+lazy from fsm.records.backends import CONFIRM_VERB, is_mac
 lazy from orchestrator.cli.expose import changes, listing
 lazy from orchestrator.cli.expose.add import AddCommand, Patience
 lazy from orchestrator.cli.expose.remove import close_ports
+lazy from orchestrator.client.requests import send_request
+lazy from orchestrator.config.problems import quoted
 lazy from orchestrator.expose.client_options import ListFiles
 lazy from orchestrator.expose.requests import Request
 lazy from orchestrator.expose.site import Target
+
+
+@with_result
+def confirm(
+    ctx: typer.Context,
+    host: Annotated[str, typer.Argument(metavar="HOST", help="The backend's address or name, as given to --to.")],
+    mac: Annotated[str, typer.Argument(metavar="MAC", help="The device's MAC address, which 'bgplb status' shows.")],
+    config: ConfigOption = None,
+) -> Result:
+    """Give a backend's clients to the device that now has its address.
+
+    You can also run it before you replace a device. The earlier device may still return.
+
+    \b
+    Examples:
+      bgplb expose confirm 192.168.1.20 00:00:5e:00:53:02
+    """
+    if not is_mac(spelled := mac.lower().replace("-", ":")):
+        raise BgplbError(ExitCode.BAD_INPUT, f"MAC: {quoted(mac)} is not of the form 00:00:5e:00:53:02")
+    with suppress(ValueError):
+        host = str(ip_address(host))
+    print(send_request(environment(ctx), config, CONFIRM_VERB, host, "bgplb expose confirm", spelled))
+    return {"host": host, "mac": spelled}
 
 
 class _AddByDefault(TyperGroup):

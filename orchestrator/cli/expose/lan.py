@@ -7,11 +7,11 @@ from typing import Annotated
 import typer
 
 from fsm.text import name_list
-from orchestrator.cli.common import reporting
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose import flags
 from orchestrator.cli.expose.options import Address, DryRun, Group, Manifests, Wait, user_input
 from orchestrator.cli.results import Result, with_result
+from orchestrator.cli.setup_steps import reporting
 lazy from orchestrator.cli.expose import changes
 lazy from orchestrator.cli.expose.report import print_route_hints, report_outbound
 lazy from orchestrator.client.interrupts import noting_interrupt

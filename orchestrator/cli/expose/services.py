@@ -7,10 +7,10 @@ from typing import Annotated
 
 import typer
 
-from orchestrator.cli.common import OpenFirewallOption, reporting
 from orchestrator.cli.environment import ConfigOption, environment
 from orchestrator.cli.expose.options import Group, Manifests, Wait
 from orchestrator.cli.results import Result, with_result
+from orchestrator.cli.setup_steps import OpenFirewallOption, reporting
 lazy from orchestrator.cli.expose.add import Patience
 lazy from orchestrator.cli.expose.apply import ApplyCommand
 lazy from orchestrator.expose import exporting

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.common import reporting
+from orchestrator.cli.setup_steps import reporting
 from orchestrator.client.environment import Environment
 from orchestrator.site import install
 from orchestrator.site.description import ControlHost, Join

@@ -14,7 +14,7 @@ from itertools import permutations
 import pytest
 
 from dataplane.host.folder_lock import locked_folder
-from orchestrator.cli.common import reporting
+from orchestrator.cli.setup_steps import reporting
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
 from orchestrator.leader.transactions import MAX_HISTORY_ENTRIES

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.common import reporting
+from orchestrator.cli.setup_steps import reporting
 from orchestrator.client.environment import Environment
 from orchestrator.pki.authority import Authority
 from orchestrator.site import install

@@ -14,7 +14,7 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from orchestrator.cli.common import reporting
+from orchestrator.cli.setup_steps import reporting
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
 from orchestrator.pki.authority import Authority

@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from fsm.records import Request
 from fsm.types import PING_VERB
-from orchestrator.client.request_delivery import Delivery
+from orchestrator.client.requests import Delivery
 from orchestrator.process.clock import BootClock
 from orchestrator.store.port import ModifiedAt, Put
 from orchestrator.store.schema.records import decode, encode

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.cli.common import reporting
+from orchestrator.cli.setup_steps import reporting
 from orchestrator.client.environment import Environment
 from orchestrator.process.clock import BootClock
 from orchestrator.site import install, preflight, systemd

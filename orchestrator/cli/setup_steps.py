@@ -1,4 +1,4 @@
-"""What the setup commands share: the check for root, and printing what their workflows report."""
+"""Runs a setup workflow for a command: checks for root, and prints what the workflow reports."""
 
 import os
 import sys
