@@ -4,8 +4,8 @@ Every packet of the host pays for each base chain on its hook. So only the chain
 attached, with a NAT chain that counts new connections and sees no later packet. The chains of a `Side` count what
 *enters*, and are attached while the others give a reason to suspect a loss.
 
-The rules name no pool, and need no conntrack on an edge. The table also holds the rules of `dataplane.nft.clients` and
-`dataplane.nft.too_big`.
+The rules name no pool, and need no conntrack on an edge. The table also holds the rules of `dataplane.nft.clients`, and
+those that record closed UDP ports and datagrams that are too big.
 """
 
 import errno
@@ -14,13 +14,15 @@ import socket
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from enum import Enum, auto
+from ipaddress import ip_address
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from dataplane.errors import suppress_errno
 from dataplane.host.namespace import in_namespace
 from dataplane.netlink.transport import NETLINK_NETFILTER, NetlinkSocket
-from dataplane.nft import clients, closed_ports, netlink, program, too_big
+from dataplane.nft import clients, netlink, program
+from dataplane.nft.clients import MAX_PORTS, expiring_elements
 from dataplane.nft.owned import OwnedTable
 from dataplane.nft.tunnel_match import tunnel_match
 from fsm.numbers import Dnat, NftTable, Priority
@@ -78,7 +80,7 @@ def for_edge(prefix: str, *, tracked: bool, group: int) -> PathTable:
         _hook("forwarded", "forward", Priority.COUNT_LAST, _on_syn("forwarded_syn")),
     ]
     if tracked:
-        always += [*too_big.declarations(edge=True), _errors(), _arrivals("")]
+        always += [*too_big_declarations(edge=True), _errors(), _arrivals("")]
     optional = {
         Side.REQUESTS: {"forward": _hook("forward", "forward", Priority.COUNT_FIRST, _on_syn("forward_syn"))},
         Side.REPLIES: {
@@ -100,9 +102,9 @@ def for_gateway(prefix: str, probe_device: str, mask: int, marks: Iterable[int],
     replies_out = _reply_out("ct reply {ip} saddr . ct reply proto-src", "meta l4proto tcp ct direction reply")
     request = clients.request_rule(prefix, group)
     always = [
-        *clients.declarations(prefix, "tcp flags syn jump postrouting_syn", group, closed_ports.ENTRY_RULE),
-        *closed_ports.declarations(),
-        *too_big.declarations(edge=False),
+        *clients.declarations(prefix, "tcp flags syn jump postrouting_syn", group, CLOSED_ENTRY_RULE),
+        *closed_port_declarations(),
+        *too_big_declarations(edge=False),
         _chain("reply_in", _count("replies_in")),
         _chain("prerouting_syn", [request, from_probe, f"{reply} goto reply_in"]),
         _chain("forward_syn", [to_probe, f"{_SYN} {inward} goto request_in"]),
@@ -150,7 +152,7 @@ def _reply_out(service: str, match: str = "") -> Iterator[str]:
 
 
 def _errors() -> str:
-    return _hook("output", "output", Priority.COUNT_TRACKED, *too_big.OUTPUT_RULES)
+    return _hook("output", "output", Priority.COUNT_TRACKED, *TOO_BIG_RULES)
 
 
 def _arrivals(match: str) -> str:
@@ -270,7 +272,7 @@ class Handshakes:
         """Return the addresses whose UDP datagrams were repeatedly dropped for their size."""
         found: list[str] = []
         with suppress_errno(errno.ENOENT):
-            found = too_big.addresses(self._socket, TABLE)
+            found = too_big_addresses(self._socket, TABLE)
         return found
 
     def has_legacy_filter(self, version: int) -> bool:
@@ -283,3 +285,72 @@ class Handshakes:
     def close(self) -> None:
         """Close the netlink socket, leaving the nft counter table installed."""
         self._socket.close()
+
+
+CLOSED_LIFETIME_S = 10
+_UNREACHABLE_ERRORS = {
+    4: ("ip", "icmp type destination-unreachable icmp code 3"),
+    6: ("ip6", "icmpv6 type destination-unreachable icmpv6 code 4"),
+}
+CLOSED_ENTRY_RULE = "ct state related goto closed_ports"
+"""For the packets that leave by a tunnel."""
+
+ClosedPorts = dict[str, dict[int, float]]
+"""Seconds since the last error, by the backend's own address and port."""
+
+
+def closed_port_declarations() -> Iterator[str]:
+    """Yield the rules that record which backends answer clients' datagrams with ICMP port unreachable.
+
+    Only masqueraded clients count. A backend cannot tell those from the gateway's checks, whereas it may have banned
+    one that it sees. Nor does an error of the gateway's own firewall count, which has no input interface.
+    """
+    options, rules = f"size {MAX_PORTS}; flags dynamic,timeout; timeout {CLOSED_LIFETIME_S}s;", []
+    for v, (ip, error) in _UNREACHABLE_ERRORS.items():
+        yield f"set closed{v} {{ type ipv{v}_addr . inet_service; {options} }}"
+        record = f"update @closed{v} {{ ct reply {ip} saddr . ct reply proto-src }}"
+        rules.append(f"{error} iif != 0 ct protocol 17 ct direction reply ct status snat {record}")
+    yield from ("chain closed_ports {", *rules, "}")
+
+
+def closed_ports(namespace: str | None = None) -> ClosedPorts:
+    """Blocks, and raises KernelRefused if the sets are missing."""
+    found: ClosedPorts = {}
+    with netlink.connect(namespace) as sock:
+        for version in _UNREACHABLE_ERRORS:
+            for key, left_s in expiring_elements(sock, NftTable.PATH, f"closed{version}"):
+                found.setdefault(str(ip_address(key[:-4])), {})[int.from_bytes(key[-4:-2])] = CLOSED_LIFETIME_S - left_s
+    return found
+
+
+TOO_BIG_S = 600
+_REPEATED = "limit rate over 1/minute burst 3 packets"
+"""A sender that heeds the error causes only one."""
+_TOO_BIG_ERRORS = (
+    "icmp type destination-unreachable icmp code 4 goto too_big",
+    "icmpv6 type packet-too-big goto too_big",
+)
+TOO_BIG_RULES: tuple[str, ...] = ("ct state related goto errors",)
+"""For a chain on the output hook, after conntrack, which relates an error to the datagram's connection."""
+
+
+def too_big_declarations(*, edge: bool) -> Iterator[str]:
+    """Yield the sets, and the chains that `TOO_BIG_RULES` enter. An edge's NAT translates to the pool address.
+
+    Their rules record the pool addresses whose UDP datagrams this host drops as too big. They match the host's own ICMP
+    errors, so forwarded packets cost nothing.
+    """
+    rules = []
+    for v, ip in ((4, "ip"), (6, "ip6")):
+        for name in ("too_big_rate", "too_big"):
+            yield f"set {name}{v} {{ typeof {ip} daddr; size 1024; flags dynamic,timeout; timeout {TOO_BIG_S}s; }}"
+        pool = f"ct reply {ip} saddr" if edge else f"ct original {ip} daddr"
+        record = f"update @too_big_rate{v} {{ {pool} {_REPEATED} }} update @too_big{v} {{ {pool} }}"
+        rules.append(f"meta nfproto ipv{v} ct protocol 17 {record}")
+    yield from ("chain too_big {", *rules, "}")
+    yield from ("chain errors {", *_TOO_BIG_ERRORS, "}")
+
+
+def too_big_addresses(sock: NetlinkSocket, table: str) -> list[str]:
+    """Return the recorded addresses, including those of foreign connections. Raises KernelRefused."""
+    return [str(ip_address(key)) for v in (4, 6) for key, _ in expiring_elements(sock, table, f"too_big{v}")]

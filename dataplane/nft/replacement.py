@@ -8,8 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataplane.nft.matches import address, one_of, port
 from dataplane.nft.rules import Json, chain, is_, meta, rules, ruleset_of
 from fsm.numbers import Snat
-from fsm.records.cluster import Backend
-from fsm.records.replacement import Replacement
+from fsm.records.cluster import Backend, Replacement
 
 _SEEN, _NOT_A_SERVICE, _UNKNOWN_FLOW = 0x0100_0000, 0x0010_0000, 0x0400_0000
 """Calico's packet marks SEEN, SKIP_FIB and FALLTHROUGH (felix/bpf-gpl/bpf.h)."""

@@ -8,8 +8,8 @@ from collections.abc import Collection, Iterable, Mapping
 
 from fsm.health.gateway import GatewayView
 from fsm.records import Condition, PoolSpec
+from fsm.records.cluster import LocalService
 from fsm.records.service_probes import ServiceProbeResult, service_label
-from fsm.records.services import LocalService
 from fsm.text import name_list
 from fsm.types import NO_ENDPOINTS
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 
 from fsm.records import Condition, NodeReport, PoolSpec
-from fsm.records.replacement import Replacement
+from fsm.records.cluster import Replacement
 from fsm.text import name_list
 from fsm.types import FRAGMENTS_DROPPED, Impairment
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 
 from fsm.health.platform_settings import CILIUM_DSR
 from fsm.records import Condition, EdgePoolReport, PoolSpec
-from fsm.records.replacement import Replacement
+from fsm.records.cluster import Replacement
 from fsm.records.service_probes import Outcome, ServiceProbeResult
 from fsm.text import name_list
 from fsm.types import NO_ANSWER, SERVICE_UNPROVEN, SERVICE_UNREACHABLE

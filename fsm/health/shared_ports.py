@@ -4,7 +4,7 @@ from collections.abc import Iterable, Iterator
 
 from fsm.problems import FaultKind
 from fsm.records import Condition, PathFault, PoolSpec
-from fsm.records.services import PortClaim
+from fsm.records.cluster import PortClaim
 
 SERVICE_REFUSED = "ServiceRefused"
 """A condition: a Service does not get something that it asks for. The pool's other Services are not affected."""

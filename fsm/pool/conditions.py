@@ -9,11 +9,11 @@ from fsm.health.conntrack_sync import sync_conditions
 from fsm.health.gateway import GatewayView, Liveness
 from fsm.health.local_traffic import drain_conditions, loses_endpoints
 from fsm.health.names import current_answers, disputing_gateways, name_conditions
-from fsm.health.redundancy import absent_on, lost_node, record_redundancy
 from fsm.health.replacement import limit_conditions
 from fsm.health.served import OWNER_DOWN, OWNER_UNFIT, UNSERVED, owner_is_down
 from fsm.health.service import service_conditions
 from fsm.health.service_probe import latest_results, probe_results, unreachable_conditions
+from fsm.health.standby import absent_on, lost_node, record_redundancy
 from fsm.pool.affinity import with_placement
 from fsm.pool.edge_epochs import incarnation_of, kept_state
 from fsm.pool.evaluate import hold_requested

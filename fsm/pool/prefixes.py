@@ -5,8 +5,8 @@ from ipaddress import ip_network
 
 from fsm.overlap import aggregate, span
 from fsm.records import PoolSpec
+from fsm.records.cluster import MAX_IN_USE
 from fsm.records.outbound import INTERNAL_NETWORKS
-from fsm.records.services import MAX_IN_USE
 from fsm.records.two_way import covers
 
 _LONGEST_ANNOUNCED = {4: 24, 6: 48}

@@ -144,7 +144,7 @@ class PoolRecord:
     type: str = "pool"
     schema: int = SCHEMA
     service_passed_on: tuple[str, ...] = ()
-    """The gateways on which the pool's health check has passed; see `fsm.health.redundancy`."""
+    """The gateways on which the pool's health check has passed; see `fsm.health.standby`."""
     service_id: str = ""
     """A hash of the targets to which `service_passed_on` applies; empty if the pool has no health check."""
     had_second_node: bool = False

@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from typing import Annotated
 
 from fsm.records.backends import MAX_REPORTED_NAMES, BackendReport, NameAnswer
-from fsm.records.cluster import ClusterReport
+from fsm.records.cluster import ClusterReport, ReplacementReport
 from fsm.records.desired import Plan
 from fsm.records.egress import MAX_COLLISIONS, MAX_INHERITED_ROUTES, MAX_UNANSWERED, Collision, InnerClaim, PathResult
 from fsm.records.finishing import MAX_FORMER_OWNERS, Remaining
@@ -29,7 +29,6 @@ from fsm.records.limits import (
     Timestamp,
     one_of,
 )
-from fsm.records.replacement import ReplacementReport
 from fsm.records.schema import SCHEMA
 from fsm.records.service_probes import ServiceProbeResult
 from fsm.records.sync import SyncReport

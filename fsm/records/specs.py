@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 
 from fsm.records.backends import DeviceRuling
-from fsm.records.cluster import Backend, PodTarget
+from fsm.records.cluster import Backend, PodTarget, PoolServices, PortRange
 from fsm.records.egress import DEFAULT_CONNECTION_LIMIT, PolicyTransition, RetiredRoute
 from fsm.records.finishing import DEFAULT_DRAIN_S
 from fsm.records.forwarding import NO_CHECK, Forward, PortMapping
@@ -13,7 +13,6 @@ from fsm.records.limits import Name, Text, Timestamp
 from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.schema import SCHEMA
 from fsm.records.service_probes import ServiceTarget
-from fsm.records.services import PoolServices, PortRange
 
 
 @dataclass(frozen=True, slots=True)

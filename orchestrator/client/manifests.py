@@ -24,9 +24,9 @@ from fsm.records import (
     PoolSpec,
 )
 from fsm.records.address_lists import LIST_TYPE, ListRef, Lists, PackedList, Ranges
+from fsm.records.cluster import PortRange
 from fsm.records.forwarding import RATE_PERIODS_S, Forward, PortMapping, PortRule
 from fsm.records.outbound import Outbound
-from fsm.records.services import PortRange
 from fsm.records.specs import LabelRequirement
 from orchestrator.client.environment import Environment
 from orchestrator.config.cli import CliConfig

@@ -32,11 +32,11 @@ from dataplane.sync.mesh import TlsIdentity
 from dataplane.wireguard.keys import read_private_key
 from fsm.numbers import DeviceGroup
 from fsm.records import AgentRecord, GatewayEgress
+from fsm.records.cluster import OUTBOUND_PODS
 from fsm.records.egress import EGRESS_CHECKS, NO_EGRESS
 from fsm.records.forwarding import Forward, to_each_target
 from fsm.records.host import HostWarning
 from fsm.records.lans import TELLS_LAN
-from fsm.records.services import OUTBOUND_PODS
 from orchestrator.agent.controller import Controller
 from orchestrator.agent.list_store import ListStore
 from orchestrator.agent.meter import Meter

@@ -15,8 +15,7 @@ from fsm.keys import MachineId
 from fsm.ports import Clock
 from fsm.records import EdgePoolReport, EdgeReport, PoolSpec
 from fsm.records.servers import ACCEPTED_KIND, DRAIN_KIND, PortProbes
-from fsm.server.core import Observation, Report
-from fsm.server.services import Service, failing, parse_ports, services_of, unproved
+from fsm.server.core import Observation, Report, Service, failing, parse_ports, services_of, unproved
 from orchestrator.dns.evidence import LocalEdge, Server
 from orchestrator.status.edge_snapshot import EdgeSnapshot, read_snapshot
 from orchestrator.store.cache import StoreCache

@@ -10,7 +10,7 @@ from contextlib import suppress
 from math import inf
 from typing import NamedTuple
 
-from dataplane import syns
+from dataplane import segments
 from dataplane.errors import DataplaneError
 from dataplane.netlink.transport import Subscription
 from dataplane.nft import syn_log
@@ -107,12 +107,16 @@ class LostSyns(Controller):
     async def _repeat(self, gateways: set[str], until_s: float, *, is_cut_off: bool) -> None:
         since_s, due = self._clock.now() - REPEATED_AFTER_S, []
         for each in self._sent:
-            if each.gateway in gateways and since_s < each.earliest_s <= until_s and (syn := syns.parse(each.packet)):
+            if (
+                each.gateway in gateways
+                and since_s < each.earliest_s <= until_s
+                and (syn := segments.parse_syn(each.packet))
+            ):
                 due.append((syn, is_cut_off and each.earliest_s > self._unanswered_since_s(each.gateway)))
         due.reverse()  # the newest are the likeliest to be unanswered
         try:
             for start in range(0, len(due), _SYNS_PER_STEP):
-                syns.repeat(due[start : start + _SYNS_PER_STEP])
+                segments.repeat_syn(due[start : start + _SYNS_PER_STEP])
                 await self._clock.sleep(0)
         except OSError as error:
             self._log_once(error)

@@ -8,10 +8,9 @@ from typing import NamedTuple
 
 from dataplane.conntrack import query, wire
 from dataplane.errors import DataplaneError
-from dataplane.nft import clients, closed_ports
+from dataplane.nft import clients, path_table
 from dataplane.nft.clients import Activities, Activity
-from dataplane.nft.closed_ports import ClosedPorts
-from dataplane.nft.path_table import TABLE
+from dataplane.nft.path_table import TABLE, ClosedPorts
 from dataplane.probe.responder import ProbeNamespace
 from dataplane.probe.service import CheckResult, Reach
 from fsm.ports import Clock
@@ -130,7 +129,7 @@ QUIET_S = 2.0
 async def read_closed_ports(namespace: str | None = None) -> ClosedPorts:
     """Return nothing while a firewall reload has removed the table."""
     try:
-        return await asyncio.to_thread(closed_ports.read, namespace)
+        return await asyncio.to_thread(path_table.closed_ports, namespace)
     except DataplaneError, OSError:
         return {}
 

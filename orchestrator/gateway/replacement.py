@@ -15,9 +15,8 @@ from fsm.health.replacement import INTERFACES, NAMES
 from fsm.hold_down import HoldDown
 from fsm.problems import FaultKind, WarningKind
 from fsm.records import PathFault, Precondition, TunnelConfig
-from fsm.records.cluster import PodTarget
+from fsm.records.cluster import PodTarget, Replacement, ReplacementReport
 from fsm.records.host import HostWarning
-from fsm.records.replacement import Replacement, ReplacementReport
 from fsm.text import name_list
 from orchestrator.agent.controller import Controller, DesiredState
 from orchestrator.agent.problems import format_error

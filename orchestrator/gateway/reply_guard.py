@@ -24,8 +24,7 @@ from dataplane.host.sockets import REMOTE, default_source, ephemeral_ports
 from dataplane.model import LAST_RULES, TABLE_MAIN, UNMATCHABLE_PORT, Family, KernelState, Route, Rule
 from dataplane.netlink.lookup import RouteLookup
 from dataplane.nft.pod_outbound import NOT_ROUTED, pod_marks
-from dataplane.nft.reply_guard import DEAD_END, astray_rules, reply_guard_rules
-from dataplane.nft.tunnel_clients import Element, TunnelClients
+from dataplane.nft.reply_guard import DEAD_END, Element, TunnelClients, astray_rules, reply_guard_rules
 from dataplane.probe.responder import ProbeNamespace
 from fsm.hold_down import HoldDown
 from fsm.numbers import RouteTable

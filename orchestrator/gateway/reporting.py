@@ -10,9 +10,8 @@ from fsm.health.features import Requirements
 from fsm.health.service import worst_result
 from fsm.records import NodePool, NodePoolReport, NodeReport, Precondition, SyncReport
 from fsm.records.backends import BackendReport, NameAnswer
-from fsm.records.cluster import ClusterReport
+from fsm.records.cluster import ClusterReport, ReplacementReport
 from fsm.records.lans import LanEvidence
-from fsm.records.replacement import ReplacementReport
 from fsm.records.reports import PLAIN, CheckBasis, EdgeView
 from fsm.types import Feature, Probe, family_of
 from orchestrator.agent.runtime import MAX_FAULTS, RECONCILIATION, AgentRuntime

@@ -6,7 +6,7 @@ from math import inf
 
 from fsm.egress.table import PolicyEvent, PolicyState, Trigger
 from fsm.health.local_traffic import gained_services, gains_endpoints, service_names, unserved_services
-from fsm.health.redundancy import lost_node, lost_on
+from fsm.health.standby import lost_node, lost_on
 from fsm.keys import DesiredKey, MachineId, SpecKey
 from fsm.pool.affinity import backend_of, on_same_lan
 from fsm.pool.effects import Write

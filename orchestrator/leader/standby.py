@@ -2,8 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from fsm.health.redundancy import absent_on
-from fsm.health.standby import not_ready_reason
+from fsm.health.standby import absent_on, not_ready_reason
 from fsm.keys import DesiredKey, MachineId
 from fsm.lans.learning import is_undecided, undecided_reason, whereabouts
 from fsm.pool.desired import announcers

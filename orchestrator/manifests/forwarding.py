@@ -8,6 +8,7 @@ from pydantic import ConfigDict, Field, JsonValue, model_validator
 
 from fsm.records.address_lists import MAX_LISTS, ListRef
 from fsm.records.backends import EXCLUDED_PATTERN, MAX_NAME_LENGTH, NAME_PATTERN, is_name, is_unicast
+from fsm.records.cluster import PortRange
 from fsm.records.forwarding import (
     CHECK_INTERVAL_S,
     HOST,
@@ -21,7 +22,6 @@ from fsm.records.forwarding import (
     PortMapping,
     PortRule,
 )
-from fsm.records.services import PortRange
 from fsm.types import MAX_CHECK_INTERVAL_S
 from orchestrator.config.problems import flag, raise_if_invalid, ranged, setting
 from orchestrator.manifests.fields import MAX_PREFIX_LENGTH, RULES, Check, Manifest, Name, cel_text, matching, network

@@ -10,7 +10,6 @@ from fsm.health.features import Requirements, filter_snapshot, gateways_for, req
 from fsm.health.gateway import GatewayView, HealthSnapshot, assess_gateway
 from fsm.health.local_traffic import ENDPOINTS_MISSING
 from fsm.health.names import NAME_CONDITIONS, current_answers, name_conditions
-from fsm.health.redundancy import absent_on, expected_on, lost_on
 from fsm.health.service import SERVICE_DEGRADED, basis_conditions, service_conditions, with_edge_evidence
 from fsm.health.service_probe import (
     latest_results,
@@ -20,6 +19,7 @@ from fsm.health.service_probe import (
     unreachable_conditions,
 )
 from fsm.health.shared_ports import SERVICE_REFUSED
+from fsm.health.standby import absent_on, expected_on, lost_on
 from fsm.pool.desired import NODE
 from fsm.pool.placement import carriers_of, placement_of
 from fsm.pool.split import EDGES_SPLIT, split_conditions

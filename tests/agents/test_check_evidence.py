@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 
 from dataplane.nft.clients import Activity
-from dataplane.nft.closed_ports import LIFETIME_S
+from dataplane.nft.path_table import CLOSED_LIFETIME_S
 from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.return_route import RouteResult
 from dataplane.probe.service import CheckResult, Reach
@@ -56,7 +56,7 @@ class Gateway:
 
     async def _closed_ports(self):
         ages = {port: self.clock.now() - at for port, at in self.refused.items()}
-        return {SSH.to: {port: age_s for port, age_s in ages.items() if age_s < LIFETIME_S}}
+        return {SSH.to: {port: age_s for port, age_s in ages.items() if age_s < CLOSED_LIFETIME_S}}
 
     def client(self, *events):
         self.clients |= {f"{name}_s": self.clock.now() for name in events}

@@ -12,9 +12,8 @@ from dataplane.nft.tunnel_filter import closed_filter, edge_filter, gateway_filt
 from dataplane.probe.responder import ProbeNamespace
 from fsm.fence import AcceptedCommand, FenceState
 from fsm.records import EdgePool
-from fsm.records.cluster import Backend
+from fsm.records.cluster import Backend, Replacement
 from fsm.records.forwarding import Forward
-from fsm.records.replacement import Replacement
 from fsm.targets import Target
 from orchestrator.agent.controller import DesiredState
 from orchestrator.agent.tunnel_ends import tunnel_ends

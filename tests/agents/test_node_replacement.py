@@ -8,7 +8,7 @@ import pytest
 
 from dataplane.model import KernelState, Link
 from fsm.records import NodePool, TunnelConfig
-from fsm.records.replacement import ReplacementReport
+from fsm.records.cluster import ReplacementReport
 from orchestrator.gateway.replacement import ATTACH_GRACE_S, ProxyReplacement
 from tests.agents.node_world import NodeWorld
 

@@ -11,7 +11,7 @@ from fsm.records import EdgePool, EdgeReport, GatewayObservation, PoolSpec
 from fsm.records.address_lists import ListRef
 from fsm.records.forwarding import PortMapping, digest
 from fsm.records.outbound import SourceNat
-from fsm.server.services import services_of, unproved
+from fsm.server.core import services_of, unproved
 from orchestrator.agent.validation import check_pool
 from orchestrator.dns.observer import targets_of
 from orchestrator.leader.transactions import chunks

@@ -9,11 +9,11 @@ from dataclasses import replace
 import pytest
 
 from fsm.records import Condition, EdgeGatewaySpec, NodeReport, PathFault, PoolRecord, PoolSpec, SyncReport
+from fsm.records.cluster import LocalService, PoolServices
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.lans import Home, Lan
 from fsm.records.machine import Identity
 from fsm.records.outbound import Outbound, SourceNat
-from fsm.records.services import LocalService, PoolServices
 from orchestrator.cli import terminal as cli_terminal
 from orchestrator.cli.terminal import ask
 from orchestrator.cli.verify import command as verify

@@ -21,8 +21,7 @@ from dataplane.nft.tunnel_filter import TunnelEnds, gateway_filter
 from dataplane.probe.bpf_hooks import has_ingress_program
 from dataplane.probe.service import attempt
 from fsm.records import HealthCheck
-from fsm.records.cluster import Backend
-from fsm.records.replacement import Replacement
+from fsm.records.cluster import Backend, Replacement
 from tests.contract.kernel.conftest import converge, inside, ip, socket_in, wire
 from tests.contract.kernel.tunnel_path import FROM_TO, POOL_6, TunnelPath, tunnel_path, wait_for_handshake
 from tests.lab.lifecycle import or_skip

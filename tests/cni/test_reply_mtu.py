@@ -15,7 +15,7 @@ from dataplane.errors import KernelRefused
 from dataplane.fragmenter import TABLE, Fragmenter, TunnelLimit
 from dataplane.host.namespace import in_namespace
 from dataplane.nft import inventory
-from fsm.records.replacement import Replacement
+from fsm.records.cluster import Replacement
 from orchestrator.gateway.replacement import ETHERNET_HEADER
 from tests.cni.test_replacement import CLIENT, DEVICE, NODE, POD, PORT, SERVICE, Node
 from tests.cni.test_replacement import node as node

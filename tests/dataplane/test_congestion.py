@@ -5,7 +5,7 @@ import socket
 import pytest
 
 from dataplane.host.traffic import Counters, Traffic
-from dataplane.probe.congestion import MAX_SILENCE_S, QUIET_S, Congestion
+from dataplane.probe.prober import MAX_SILENCE_S, QUIET_S, Congestion
 from dataplane.probe.window import ProbeWindow
 
 INTERVAL, LAST_REPLY = 0.05, 5.0

@@ -2,7 +2,7 @@
 
 import pytest
 
-from dataplane.probe import congestion, prober, window
+from dataplane.probe import prober, window
 from dataplane.wireguard import resolver
 from fsm import types
 from fsm.pool import finishing, table, view
@@ -31,10 +31,10 @@ STATEMENTS = [
     f"delayed by {window.QUEUE_MINIMUM_S * 1000:g} ms",
     f"for {window.STANDING_QUEUE_S * 1000:g} ms on end",
     f"last {window.BASE_PERIOD_S / 60:g} to {window.BASE_PERIOD_S / 30:g} minutes",
-    f"congested for {congestion.HOLD_S:g} s",
-    f"any packet within {congestion.QUIET_S * 1000:g} ms",
-    f"stream of {congestion.STREAM_PACKETS_PER_S:,} packets",
-    f"replies for at most {congestion.MAX_SILENCE_S:g} s",
+    f"congested for {prober.CONGESTED_HOLD_S:g} s",
+    f"any packet within {prober.QUIET_S * 1000:g} ms",
+    f"stream of {prober.STREAM_PACKETS_PER_S:,} packets",
+    f"replies for at most {prober.MAX_SILENCE_S:g} s",
     f"probes pass | planned move after {types.FLAP_MOVE_AFTER_MS / 1000:g} s",
     f"move` | planned move after {types.SUSPECT_MOVE_AFTER_MS / 1000:g} s",
     f"impaired | planned move after {types.PARTIAL_MOVE_AFTER_MS / 1000:g} s",

@@ -12,7 +12,7 @@ from fsm.pool.events import Event, PoolEvent
 from fsm.pool.selection import is_automatic, plan_targets
 from fsm.pool.view import PoolView
 from fsm.records import EdgeGatewaySpec, EdgeSpec, Plan, PoolRecord, PoolSpec
-from fsm.records.services import LocalService, PoolServices
+from fsm.records.cluster import LocalService, PoolServices
 from fsm.types import Health, Heartbeat, PoolState
 
 FIRST, SECOND, THIRD = rank("web", ("gw-b", "gw-c", "gw-d"))

@@ -18,10 +18,10 @@ from fsm.records import (
     PoolRecord,
     PoolSpec,
 )
+from fsm.records.cluster import LocalService, PoolServices, PortClaim
 from fsm.records.forwarding import Forward, PortMapping, digest
 from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.service_probes import ServiceProbeResult
-from fsm.records.services import LocalService, PoolServices, PortClaim
 from fsm.types import Health, NotReady
 
 SPEC = PoolSpec("web", "", ("192.0.2.0/26",), "group")

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fsm.records import GatewayObservation
-from fsm.records.services import LocalService, PoolServices
+from fsm.records.cluster import LocalService, PoolServices
 from fsm.types import PoolState
 from tests.fsm.world import ModelWorld, settled
 

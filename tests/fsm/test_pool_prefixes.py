@@ -5,7 +5,7 @@ import pytest
 from fsm.overlap import aggregate
 from fsm.pool.prefixes import addresses_in_use, routed_prefixes
 from fsm.records import HealthCheck, PoolSpec
-from fsm.records.services import PoolServices
+from fsm.records.cluster import PoolServices
 
 
 @pytest.mark.parametrize(

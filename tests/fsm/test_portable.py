@@ -9,9 +9,9 @@ from fsm.health.gateway import GatewayView
 from fsm.pool.portable import MAX_PORTABLE, is_unreplicated, portable_traffic
 from fsm.records import PoolRecord, PoolSpec, SyncReport
 from fsm.records.backends import BackendStatus
+from fsm.records.cluster import LocalService, PoolServices
 from fsm.records.forwarding import Forward
 from fsm.records.outbound import Outbound, SourceNat
-from fsm.records.services import LocalService, PoolServices
 from fsm.types import Health
 
 RECORD = PoolRecord("web", "ActiveHealthy", owner="gw-a")

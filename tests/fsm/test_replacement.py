@@ -5,8 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fsm.health.replacement import limit_conditions, limits_of_service
-from fsm.records.cluster import ClusterReport
-from fsm.records.replacement import ReplacementReport
+from fsm.records.cluster import ClusterReport, ReplacementReport
 from tests.fsm.test_cluster import impaired
 from tests.fsm.test_health import NODE, world
 from tests.kubernetes.test_pool_services import SHARED, SHOP, WEB, Leader, service

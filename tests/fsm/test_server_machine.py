@@ -10,10 +10,9 @@ from fsm.records import EdgePoolReport, EdgeReport, GatewayObservation, PathFaul
 from fsm.records.forwarding import PortMapping, digest
 from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.servers import ServerRecord, ServerTransition
-from fsm.server.core import Machine, Observation, Report, step
+from fsm.server.core import Machine, Observation, Report, Service, failing, services_of, step, unproved
 from fsm.server.history import merged, up_to_date
 from fsm.server.listing import Listing, listings
-from fsm.server.services import Service, failing, services_of, unproved
 from fsm.server.table import SERVER
 
 UP, SETTLING, DOWN, UNKNOWN = ServerState

@@ -13,9 +13,9 @@ from fsm.pool.core import new_record
 from fsm.pool.desired import edge_pool
 from fsm.records import EdgePool, PoolSpec
 from fsm.records.claims import MAX_CLOSED
+from fsm.records.cluster import PoolServices
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.outbound import Outbound, SourceNat
-from fsm.records.services import PoolServices
 from fsm.types import Instant
 from orchestrator.agent.validation import valid_parts
 from orchestrator.kube.inputs import vanished

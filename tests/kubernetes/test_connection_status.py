@@ -7,9 +7,8 @@ import pytest
 from fsm.keys import MachineKey, ObservedKey, ReportKey, SpecKey
 from fsm.problems import FaultKind
 from fsm.records import Condition, EdgePoolReport, NodeReport
+from fsm.records.cluster import LocalService, PoolServices, Replacement, ReplacementReport
 from fsm.records.finishing import Finishing, Remaining
-from fsm.records.replacement import Replacement, ReplacementReport
-from fsm.records.services import LocalService, PoolServices
 from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.status import connections, patches, pools

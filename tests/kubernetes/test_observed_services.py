@@ -14,10 +14,9 @@ from fsm.health.local_traffic import endpoint_conditions
 from fsm.health.service import with_edge_evidence
 from fsm.health.service_probe import unreachable_conditions
 from fsm.records import EdgePool, EdgePoolReport, HealthCheck, NodePoolReport, NodeReport
-from fsm.records.cluster import ClusterReport, PodTarget
+from fsm.records.cluster import ClusterReport, PodTarget, PoolServices
 from fsm.records.reports import CheckBasis
 from fsm.records.service_probes import ServiceProbeResult, ServiceTarget
-from fsm.records.services import PoolServices
 from orchestrator.edge import service_probes
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.inputs.missed_pods import MissedPods

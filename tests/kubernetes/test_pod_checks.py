@@ -7,8 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from fsm.records import NodeReport, TunnelConfig
-from fsm.records.cluster import Backend, ClusterReport, PodTarget
-from fsm.records.replacement import Replacement, ReplacementReport
+from fsm.records.cluster import Backend, ClusterReport, PodTarget, Replacement, ReplacementReport
 from orchestrator.kube.api.resources import PEERS
 from orchestrator.kube.inputs import missed_pods
 from orchestrator.kube.inputs import nodes as inputs_nodes

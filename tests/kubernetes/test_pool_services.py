@@ -7,8 +7,8 @@ from math import inf
 import pytest
 
 from fsm.records import PoolSpec
+from fsm.records.cluster import LocalService, PortRange
 from fsm.records.forwarding import PortMapping
-from fsm.records.services import LocalService, PortRange
 from orchestrator.kube.inputs.endpoints import Endpoint, read_slice
 from orchestrator.kube.inputs.pool_services import MAX_LOCAL_ADDRESSES, STARTING_S, Cluster, ServiceTracker
 from orchestrator.kube.services.in_use import AddressesInUse

@@ -9,8 +9,8 @@ from msgspec.structs import replace as edited
 
 from fsm.records import Reservation
 from fsm.records.claims import Claim
+from fsm.records.cluster import PoolServices, PortClaim
 from fsm.records.forwarding import PortMapping
-from fsm.records.services import PoolServices, PortClaim
 from orchestrator.kube.api.resources import BasicMetadata, Metadata, Object
 from orchestrator.kube.services.allocation import ANNOTATE, PoolLookup, ServiceController
 from orchestrator.kube.services.handover import CONTEST_S, MAX_WAIT_S, QUIET_S

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from fsm.overlap import span
 from fsm.records import PoolSpec, Reservation
-from fsm.records.services import PortRange
+from fsm.records.cluster import PortRange
 from orchestrator.kube.api.resources import BasicMetadata
 from orchestrator.kube.inputs.source import apply_usage, refuse_open_pools
 from orchestrator.kube.metallb.address_ranges import (

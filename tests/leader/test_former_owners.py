@@ -6,8 +6,8 @@ import pytest
 
 from fsm.problems import FaultKind
 from fsm.records import AgentRecord, EdgePool, EdgePoolReport, NodePool, NodeReport, PathFault
+from fsm.records.cluster import LocalService, PoolServices
 from fsm.records.finishing import KEEPS_CONNECTIONS, MAX_FORMER_OWNERS, Remaining
-from fsm.records.services import LocalService, PoolServices
 from fsm.types import END_CONNECTIONS_VERB
 from tests.leader.model import KEYS, MAIL, WEB, World, group, other, pool, settled
 from tests.leader.status import status

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from fsm.health.local_traffic import MAX_ENDPOINT_BACKOFF_MS
 from fsm.records import NodePool
-from fsm.records.services import LocalService, PoolServices
+from fsm.records.cluster import LocalService, PoolServices
 from orchestrator.manifests.loader import Intent
 from tests.leader.model import KEYS, MAIL, WEB, group, other, settled
 from tests.leader.status import conditions, status_verdict

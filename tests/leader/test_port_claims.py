@@ -6,8 +6,8 @@ import pytest
 
 from fsm.records import PoolSpec
 from fsm.records.claims import Claim
+from fsm.records.cluster import PoolServices, PortClaim, PortRange
 from fsm.records.forwarding import PortMapping
-from fsm.records.services import PoolServices, PortClaim, PortRange
 from orchestrator.kube.api.resources import BasicMetadata
 from orchestrator.kube.services.claims import KeptPorts
 from orchestrator.kube.services.port_claims import PoolMember, assign, excess_port_reasons

@@ -5,7 +5,7 @@ from dataclasses import replace
 import pytest
 
 from fsm.health.gateway import GatewayView
-from fsm.health.redundancy import record_redundancy
+from fsm.health.standby import record_redundancy
 from fsm.records import LeaderStatus
 from fsm.records.forwarding import NO_CHECK, Forward
 from fsm.types import Health

@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from fsm.records import AgentRecord, EdgePoolReport, EdgeReport, GatewayObservation
+from fsm.records.cluster import PoolServices
 from fsm.records.service_probes import ServiceProbeResult, ServiceTarget
-from fsm.records.services import PoolServices
 from orchestrator.leader.metrics import report_metrics
 from tests.leader.model import KEYS, other, settled
 

@@ -6,8 +6,8 @@ import pytest
 
 from fsm.health.service_probe import pool_outcome, unreachable_conditions
 from fsm.records import Condition, EdgePoolReport, PoolSpec
+from fsm.records.cluster import LocalService, PoolServices
 from fsm.records.service_probes import ServiceProbeResult, ServiceTarget
-from fsm.records.services import LocalService, PoolServices
 from fsm.types import PoolState
 from orchestrator.expose.progress import State, outcome
 from orchestrator.kube.api.resources import BasicMetadata, Metadata, Object

@@ -600,7 +600,7 @@ GROUPS = {
         ),
     ),
     "servers": Group(
-        {f"fsm/server/{name}.py": () for name in ("table", "core", "services", "listing", "history")},
+        {f"fsm/server/{name}.py": () for name in ("table", "core", "listing", "history")},
         ("tests/fsm/test_server_machine.py",),
     ),
     "placement": Group(

@@ -1,7 +1,7 @@
 """Which public ports of the other servers are probed, and when."""
 
 from fsm.records.servers import PortProbes
-from fsm.server.services import Service
+from fsm.server.core import Service
 from orchestrator.dns.observer import PortProber, Target, answers_of, targets_of
 from tests.cli.fakes import InstantClock
 

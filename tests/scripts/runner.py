@@ -19,7 +19,7 @@ from fsm.pool.effects import Write
 from fsm.pool.events import Event, PoolEvent
 from fsm.pool.finishing import end_on_request
 from fsm.records import EdgePool, NodePool, PoolRecord
-from fsm.records.services import LocalService, PoolServices
+from fsm.records.cluster import LocalService, PoolServices
 from tests.fsm.world import POOL, ModelWorld
 
 SEPARATOR = "----"

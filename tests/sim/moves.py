@@ -16,8 +16,8 @@ from fsm.pool.balance import REBALANCE_AFTER_S
 from fsm.pool.events import MoveReason as R
 from fsm.pool.events import PoolEvent
 from fsm.pool.move_causes import CAUSES
+from fsm.records.cluster import LocalService, PoolServices
 from fsm.records.forwarding import Forward
-from fsm.records.services import LocalService, PoolServices
 from tests.sim.clients import Clients
 from tests.sim.row_coverage import Step
 from tests.sim.shards import ShardInstallation, ShardTrial

@@ -12,8 +12,7 @@ from fsm.health.replacement import plugin_of
 from fsm.overlap import span
 from fsm.ports import Clock
 from fsm.records import NodeReport, PoolSpec
-from fsm.records.cluster import MAX_HOST_BACKENDS, Backend, PodTarget
-from fsm.records.replacement import Replacement
+from fsm.records.cluster import MAX_HOST_BACKENDS, Backend, PodTarget, Replacement
 from orchestrator.config.problems import Problem
 from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.api.resources import GROUPS, POOLS, Object

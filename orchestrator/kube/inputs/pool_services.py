@@ -11,8 +11,8 @@ from fsm.derived import Derived
 from fsm.health.local_traffic import local_services
 from fsm.overlap import PrefixIndex, span
 from fsm.records import PoolSpec
+from fsm.records.cluster import LocalService, PoolServices
 from fsm.records.service_probes import INTERVAL_S, MAX_INTERVAL_S
-from fsm.records.services import LocalService, PoolServices
 from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.inputs.endpoints import Endpoint

@@ -8,8 +8,8 @@ from math import inf
 from fsm.derived import changed_keys
 from fsm.overlap import aggregate, span
 from fsm.records import HealthCheck, PoolSpec
+from fsm.records.cluster import MAX_IN_USE, PoolServices
 from fsm.records.service_probes import INTERVAL_S, MAX_TARGETS, MAX_WATCHED, Doubt, ServiceTarget
-from fsm.records.services import MAX_IN_USE, PoolServices
 from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.services.in_use import AddressesInUse

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 
 from fsm.records import PoolSpec
 from fsm.records.claims import release_command
+from fsm.records.cluster import PortClaim
 from fsm.records.forwarding import PortMapping, format_ports
-from fsm.records.services import PortClaim
 from fsm.text import name_list
 from orchestrator.kube.services.claims import KeptPorts, Port, holdings
 from orchestrator.kube.services.service import MAX_PORTS, Service

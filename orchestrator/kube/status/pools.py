@@ -7,8 +7,8 @@ with a new WireGuard handshake.
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from fsm.health.gateway import GatewayView, assess_gateway
-from fsm.health.redundancy import lost_node
 from fsm.health.served import availability_of, doubt_about, overall_state, placed_shards
+from fsm.health.standby import lost_node
 from fsm.keys import DesiredKey
 from fsm.overlap import span
 from fsm.pool.states import AT_REST

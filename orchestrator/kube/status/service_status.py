@@ -8,8 +8,8 @@ from fsm.health.served import availability_of, doubt_about, placed_shards
 from fsm.health.service_probe import latest_results
 from fsm.health.shared_ports import claim_faults
 from fsm.records import EdgeGatewaySpec, NodeReport, PoolRecord, PoolSpec
+from fsm.records.cluster import OUTBOUND_PODS
 from fsm.records.service_probes import ServiceProbeResult, service_label
-from fsm.records.services import OUTBOUND_PODS
 from fsm.shards import shard_label
 from fsm.text import name_list
 from fsm.types import NO_ENDPOINTS, PoolState

@@ -12,8 +12,8 @@ from fsm.numbers import Mark
 from fsm.overlap import PrefixIndex, span
 from fsm.problems import report_fault
 from fsm.records import PathFault
+from fsm.records.cluster import MAX_IN_USE
 from fsm.records.forwarding import Forward, PortMapping, PortRule
-from fsm.records.services import MAX_IN_USE
 from orchestrator.agent.tunnel_ends import BFD_PORT
 from orchestrator.agent.validation import valid_parts
 from orchestrator.config.edge_agent import EdgeAgentConfig

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from heapq import nlargest
 
 from dataplane.nft.counters import CountersDamaged
-from dataplane.probe.congestion import IN_USE_BYTES_PER_S
+from dataplane.probe.prober import IN_USE_BYTES_PER_S
 from fsm.records.telemetry import MAX_POOLS, FlowStats, PoolTraffic, TrafficReport
 from orchestrator.agent.controller import Controller
 from orchestrator.agent.meter import BATCH_SIZE, Meter, Totals, TrafficReadings, paced_batches

@@ -37,14 +37,13 @@ from dataplane.nft.outbound import OutboundPool, outbound_rules
 from dataplane.nft.owned import OwnedTable
 from dataplane.nft.path_table import for_edge, for_gateway
 from dataplane.nft.pod_outbound import Hold, PodGroup, hold_rules, pod_rules
-from dataplane.nft.reply_guard import reply_guard_rules
+from dataplane.nft.reply_guard import Element, TunnelClients, reply_guard_rules
 from dataplane.nft.return_routes import hiding_rules, return_route_rules, waiting_rules
 from dataplane.nft.routing_guard import GuardRules, OwnTraffic
 from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, ruleset_of
 from dataplane.nft.sessions import SessionNat, SessionRules, with_checks
 from dataplane.nft.spread import spread_rules
 from dataplane.nft.table import Nft
-from dataplane.nft.tunnel_clients import Element, TunnelClients
 from fsm.budgets import OTHERS, Holder
 from fsm.numbers import ROUTED_HOST_NFT_PREFIX, NftTable
 from fsm.records import PoolSpec

@@ -26,9 +26,9 @@ from dataplane.nft.list_table import ListTable
 from dataplane.nft.owned import OwnedTable, RulesRefused
 from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.portless import PortlessFlows
+from dataplane.nft.reply_guard import TunnelClients
 from dataplane.nft.routing_guard import GuardRules, GuardTable
 from dataplane.nft.table import Nft
-from dataplane.nft.tunnel_clients import TunnelClients
 from dataplane.probe.responder import ProbeNamespace
 from fsm.numbers import NETDEV_TABLES, NFT_TABLES, NftTable
 from fsm.records.address_lists import ListRef
