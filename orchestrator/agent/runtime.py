@@ -19,10 +19,9 @@ from fsm.ports import Clock
 from fsm.records import PathFault, Precondition, Tunnel, TunnelConfig
 from orchestrator.agent.bursts import cooldown_s
 from orchestrator.agent.controller import Controller, DesiredState, merge_desired
-from orchestrator.agent.drift_repair import DriftRepair, RemovalSource
 from orchestrator.agent.groups import GroupConfigs
 from orchestrator.agent.problems import REJECTED, STORE_IDENTITY, NoRetry, Problems
-from orchestrator.agent.reconciler import Reconciler
+from orchestrator.agent.reconciler import DriftRepair, Reconciler, RemovalSource
 from orchestrator.agent.rules.isolation import RuleIsolation
 from orchestrator.agent.store_session import StoreSession
 from orchestrator.agent.validation import validate_tunnel_config

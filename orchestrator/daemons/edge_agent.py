@@ -59,8 +59,7 @@ from orchestrator.edge.tunnel_filter import EdgeTunnelFilter
 from orchestrator.migrations.releases import EDGE_CAPABILITIES
 from orchestrator.monitor.clients.controller import ClientGuard
 from orchestrator.monitor.metrics import CountingLog
-from orchestrator.monitor.path.controller import PathController
-from orchestrator.monitor.path.inspector import Inspector
+from orchestrator.monitor.path.inspector import Inspector, PathController
 from orchestrator.monitor.path.served import served_layout
 from orchestrator.monitor.telemetry.traffic import TrafficCounters
 from orchestrator.monitor.telemetry.tunnels import TunnelMonitor

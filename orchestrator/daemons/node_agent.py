@@ -66,13 +66,12 @@ from orchestrator.edge.state import probe_sources
 from orchestrator.egress.collisions import TenantCollisions
 from orchestrator.egress.controller import TenantEgress
 from orchestrator.egress.fabric_bfd import FabricBfd
-from orchestrator.egress.firewall import TenantFirewall
 from orchestrator.egress.limits import TenantLimits
-from orchestrator.egress.probes import PathProbes
+from orchestrator.egress.probes import PathProbes, SpotChecks
 from orchestrator.egress.reload import AttachmentReloader
 from orchestrator.egress.removal import RemovedEgress
-from orchestrator.egress.spot_checks import SpotChecks
 from orchestrator.egress.state import DEVICE, EgressState, closed_warnings
+from orchestrator.egress.tenant_checks import TenantFirewall
 from orchestrator.gateway.backend_devices import BackendDevices, Gateway
 from orchestrator.gateway.backend_names import BackendNames
 from orchestrator.gateway.backup_keeper import BackupKeeper
@@ -87,7 +86,6 @@ from orchestrator.gateway.hosted_services import HostedServices
 from orchestrator.gateway.lan_witness import LanWitness
 from orchestrator.gateway.lines import LineChanges
 from orchestrator.gateway.no_ipv4_route import NoIpv4Route
-from orchestrator.gateway.one_way import OneWayTunnels
 from orchestrator.gateway.outbound import OutboundSources
 from orchestrator.gateway.outside_probes import OutsideProbes
 from orchestrator.gateway.own_traffic import GatewayTraffic
@@ -101,14 +99,14 @@ from orchestrator.gateway.session_addresses import SessionAddresses
 from orchestrator.gateway.standby import StandbyQuery
 from orchestrator.gateway.state import NODE_STATE, NodeState
 from orchestrator.gateway.tunnel_filter import GatewayTunnelFilter
+from orchestrator.gateway.tunnels import OneWayTunnels
 from orchestrator.migrations.closed_networks import with_closed_meaning
 from orchestrator.migrations.releases import NODE_CAPABILITIES
 from orchestrator.migrations.untried_primaries import with_untried_primaries
 from orchestrator.monitor.clients.controller import ClientGuard
 from orchestrator.monitor.metrics import CountingLog
 from orchestrator.monitor.path import layout
-from orchestrator.monitor.path.controller import PathController
-from orchestrator.monitor.path.inspector import Inspector
+from orchestrator.monitor.path.inspector import Inspector, PathController
 from orchestrator.monitor.telemetry.traffic import TrafficCounters
 from orchestrator.process.clock import BootClock, wall_ms
 from orchestrator.process.going_down import is_going_down

@@ -38,7 +38,7 @@ from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.agent.validation import check_pool
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.edge import ipv6, precedence
-from orchestrator.edge.bgp_sessions import BgpSessions
+from orchestrator.edge.bgp import BgpSessions
 from orchestrator.edge.commands import TICK_S, CommandQueue
 from orchestrator.edge.detours import Detours
 from orchestrator.edge.failover import FailoverExecutor

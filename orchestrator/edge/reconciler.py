@@ -15,8 +15,7 @@ from orchestrator.agent.validation import validate_fence
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.edge import ipv6
 from orchestrator.edge import state as edge_state
-from orchestrator.edge.announcements import RoutePoller
-from orchestrator.edge.bgp_sessions import BgpSessions
+from orchestrator.edge.bgp import BgpSessions, RoutePoller
 from orchestrator.edge.commands import CommandQueue
 from orchestrator.edge.health import HealthMonitor
 from orchestrator.edge.moves import PoolMover

@@ -21,8 +21,8 @@ from fsm.shards import pool_name
 from orchestrator.agent.persistence import PersistedState
 from orchestrator.agent.problems import NoRetry
 from orchestrator.agent.runtime import MAX_FAULTS, AgentRuntime
-from orchestrator.edge.announcements import AnnouncementBatcher, RoutePoller, announcers
 from orchestrator.edge.backlog import BATCH_SIZE, Backlog
+from orchestrator.edge.bgp import AnnouncementBatcher, RoutePoller, announcers
 from orchestrator.edge.fallback import LeaderWait
 from orchestrator.edge.health import HealthMonitor, as_reported
 from orchestrator.edge.moves import PoolMover

@@ -24,17 +24,15 @@ from orchestrator.agent.problems import FABRIC_MTU, PORTS, REJECTED, NoRetry
 from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.agent.store_session import StoreSession
 from orchestrator.config.egress import Egress, TenantNetwork
-from orchestrator.egress import recovery
-from orchestrator.egress import routes as egress_routes
+from orchestrator.egress import recovery, tenant_checks
 from orchestrator.egress import state as project
 from orchestrator.egress.collisions import SourceNat, TenantCollisions
-from orchestrator.egress.firewall import TenantFirewall
 from orchestrator.egress.flows import Ledger, release
 from orchestrator.egress.limits import TenantLimits, over_limit
-from orchestrator.egress.probes import PathProbes, without_probes
+from orchestrator.egress.probes import PathProbes, SpotChecks, without_probes
 from orchestrator.egress.requests import egress_source
-from orchestrator.egress.spot_checks import SpotChecks
 from orchestrator.egress.state import EgressState, ProbeTarget
+from orchestrator.egress.tenant_checks import TenantFirewall
 from orchestrator.gateway import preconditions
 from orchestrator.gateway.state import Uplink
 from orchestrator.store.port import Change
@@ -259,7 +257,7 @@ class TenantEgress(Controller):
     def _kernel_state(self, uplink: Uplink | None, config: Egress, state: EgressState) -> KernelState:
         kernel = project.kernel_state(config, state, uplink)
         routes = frozenset(route for route in kernel.routes if route.device not in self._broken_vrfs)
-        routes |= egress_routes.isolating_routes(self._occupied)
+        routes |= tenant_checks.isolating_routes(self._occupied)
         # Replies arrive on the VRF, but the route to their source leaves by another interface.
         sysctls = {**kernel.sysctls, **dict.fromkeys(map(project.reverse_path_sysctl, self._unfiltered_vrfs), "0")}
         return replace(kernel, routes=routes, sysctls=sysctls)
@@ -273,8 +271,8 @@ class TenantEgress(Controller):
             links = {link.name: link for link in (await netlink.read(())).links}
             missing = [link for link in desired if link.name not in links]
             await netlink.apply(op for link in missing for op in (CreateLink(link), SetLink(link)))
-            errors = {each.vrf: error for each in self.networks if (error := egress_routes.link_error(each, links))}
-            self._occupied = egress_routes.occupied_tables(links.values()) & tables
+            errors = {each.vrf: error for each in self.networks if (error := tenant_checks.link_error(each, links))}
+            self._occupied = tenant_checks.occupied_tables(links.values()) & tables
             usable = {(link.name, link.vrf_table) for link in links.values() if link.up}
             self._broken_vrfs = frozenset(each.vrf for each in self.networks if (each.vrf, each.table) not in usable)
         self.runtime.problems.set_or_clear(BROKEN_ATTACHMENT, "; ".join(errors.values()))
@@ -334,17 +332,17 @@ class TenantEgress(Controller):
         desired, device, mtu = self.desired_state().kernel, self._config.interface, self._config.mtu
         self.runtime.problems.set_or_clear(FABRIC_MTU, project.mtu_warning(self._config, actual))
         fits = not _is_failing(self._full_size_probe) or not self._probe.reached()
-        return preconditions.egress(actual, desired), preconditions.fabric_mtu(actual, device, mtu, fits)
+        return preconditions.check_egress(actual, desired), preconditions.check_fabric_mtu(actual, device, mtu, fits)
 
     def _verify(self, actual: KernelState) -> None:
         desired = replace(self.desired_state().kernel, nft=self.runtime.desired_state().kernel.nft)
         now = self.runtime.clock.now()
-        error = egress_routes.node_error(self._config, desired, actual) if self.networks else ""
+        error = tenant_checks.node_error(self._config, desired, actual) if self.networks else ""
         behind = bool(error) or not desired.routes <= actual.routes
         if behind and self.runtime.wake.is_set() and now - self._verified_s < DEFER_S:
             return  # an update arrived during this pass; the next pass applies it
-        (mode,) = self.runtime.kernel.sysctls.read([egress_routes.ALL_RP_FILTER]).values() or ("0",)
-        found = egress_routes.verify_attachments(self._config, self._admitted, desired, actual, self._attachments, mode)
+        (mode,) = self.runtime.kernel.sysctls.read([tenant_checks.ALL_RP_FILTER]).values() or ("0",)
+        found = tenant_checks.verify_attachments(self._config, self._admitted, desired, actual, self._attachments, mode)
         firewall = self.runtime.controller_of(TenantFirewall)
         # A VRF that appeared during this pass has no return route yet.
         errors = {net.table: f"no route into VRF {net.vrf}" for net in self.networks if net.vrf in self._broken_vrfs}

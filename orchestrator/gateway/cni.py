@@ -23,8 +23,8 @@ from orchestrator.agent.persistence import PersistedState
 from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.gateway import marks
-from orchestrator.gateway.host_checks import HostChecks
 from orchestrator.gateway.lan_tracker import LanTracker
+from orchestrator.gateway.preconditions import HostChecks
 from orchestrator.gateway.state import NodeState
 
 NODE_ADDRESS = "node address"

@@ -185,7 +185,7 @@ class ConntrackSyncController(Controller):
         self._report = SyncReport({name: peer.state for name, peer in peers.items()}, ipvs)
         self._ready = self._ready or self._is_wait_over(peers.values())
         self._restoring = self._restoring and not self._ready
-        return (preconditions.conntrack_sync(self._ready),)
+        return (preconditions.check_conntrack_sync(self._ready),)
 
     def _report_translation_log(self) -> None:
         status = self._sync.status() or SyncStatus()

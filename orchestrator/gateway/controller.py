@@ -36,15 +36,14 @@ from orchestrator.gateway import state as node_state
 from orchestrator.gateway.announcer import Announcer
 from orchestrator.gateway.application_checks import KnownProtocols
 from orchestrator.gateway.backend_choice import with_backend_in_use
-from orchestrator.gateway.check_backoff import RateLimits
 from orchestrator.gateway.client_evidence import ClientErrors, ClientEvidence
 from orchestrator.gateway.cni import CniAdapter
-from orchestrator.gateway.host_checks import HostChecks
 from orchestrator.gateway.lan_tracker import LanTracker, refuse_lan_hosts
 from orchestrator.gateway.orphans import OrphanDetector
+from orchestrator.gateway.preconditions import HostChecks
 from orchestrator.gateway.reporting import PoolReports, node_report
 from orchestrator.gateway.self_fencing import SelfFencing
-from orchestrator.gateway.service_checks import CheckContext, ServiceChecks
+from orchestrator.gateway.service_checks import CheckContext, RateLimits, ServiceChecks
 from orchestrator.gateway.state import NodeState, Uplink
 from orchestrator.gateway.tunnels import Tunnels
 from orchestrator.process.container import gateway_pod

@@ -6,6 +6,7 @@ from contextlib import closing, suppress
 from dataclasses import replace
 from functools import lru_cache, partial
 from ipaddress import ip_network
+from itertools import islice
 
 from dataplane.conntrack.stale import delete_outdated, delete_unanswered
 from dataplane.diff import DeleteRule
@@ -13,10 +14,11 @@ from dataplane.errors import DataplaneError
 from dataplane.firewall.evaluation import Firewall, Packets
 from dataplane.host.distribution import shell_name
 from dataplane.host.sockets import Listener, default_source, ephemeral_ports, listeners
-from dataplane.model import TABLE_MAIN, KernelState, Route
+from dataplane.model import TABLE_MAIN, UNMATCHABLE_PORT, KernelState, Route, Rule, canonical
 from dataplane.nft.forwarding import forward_rules
 from dataplane.nft.path_table import Handshakes
 from dataplane.probe.responder import ProbeNamespace
+from fsm.numbers import RulePriority
 from fsm.overlap import span
 from fsm.problems import FaultKind
 from fsm.records import NodePool, PathFault, TunnelConfig
@@ -31,7 +33,6 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.gateway.backend_choice import idle_forwards, with_backend_in_use
 from orchestrator.gateway.backends import Backends
 from orchestrator.gateway.controller import GatewayPoolController
-from orchestrator.gateway.reset_guard import can_guard, guard_rules, nat_ports
 from orchestrator.gateway.return_routes import MAX_PREFIXES
 from orchestrator.gateway.service_checks import ForwardCheck, ServiceChecks
 
@@ -194,7 +195,7 @@ class PortForwards(Controller):
         nft = self._desired.kernel.nft if inputs == self._rendered else forward_rules(*inputs)
         self._checks, self.active, self._rendered = checks, active, inputs
         self._unused = {name: _with_address([check]) for name, check in others.items()}
-        guard = guard_rules(guarded, ports, self._pools.lan.address)
+        guard = reset_guard_rules(guarded, ports, self._pools.lan.address)
         kernel = KernelState(routes=frozenset(self._check_routes()), rules=guard, nft=nft)
         requests = {_request(each, is_local=each in local): each for each in active}
         requests |= {_check_request(x, self._backends.pool_address(x.address), is_local=x in local): x for x in aliased}
@@ -327,3 +328,64 @@ def _fault(forward: Forward) -> PathFault:
         "are not published, since Podman joins consecutive ports into a range"
     )
     return FaultKind.PUBLISHED_RANGE.report(detail, (str(ip_network(forward.address)),), fix=fix)
+
+
+MAX_GUARD_RULES = 128
+"""The kernel scans them for every forwarded packet."""
+_ALL_BITS = 0xFFFF_FFFF
+_FIRST_UNPRIVILEGED, _MIN_NAT_PORTS = 1024, 28_000
+"""Clients keep as many ports as a proxy has with the kernel's default ephemeral range."""
+
+
+def nat_ports(ephemeral: range) -> range:
+    """Return the ports to masquerade TCP clients to. Empty if the `ephemeral` range leaves too few."""
+    ports = range(_FIRST_UNPRIVILEGED, ephemeral.start)
+    return ports if len(ports) >= _MIN_NAT_PORTS else range(0)
+
+
+def can_guard(forward: Forward) -> bool:
+    """Whether `forward` is of a single TCP port. The backend may use ports of a range to connect to this gateway."""
+    return forward.protocol == "tcp" and forward.port == forward.end_port and forward.to_port != UNMATCHABLE_PORT
+
+
+def reset_guard_rules(
+    forwards: Iterable[tuple[Forward, Collection[str]]], ports: range, lan_address: str
+) -> frozenset[Rule]:
+    """Return the rules that keep a gateway's own TCP stack from resetting forwarded connections.
+
+    They are for forwards to other hosts, each given with its pool's session addresses.
+
+    A session address that DHCP has made the gateway's `lan_address` gets none: the host's own connections use it.
+
+    While the NAT rules are missing, as for a moment after `nft flush ruleset`, a backend's packets are delivered
+    locally and answered with a reset. Policy rules outlive that flush, and deny the reset a route:
+
+        10077  to BACKEND fwmark 0 iif lo ipproto tcp sport NAT_PORTS dport PORT blackhole
+        10077  from SESSION_ADDRESS to BACKEND fwmark 0 iif lo ipproto tcp sport 1-65534 dport PORT blackhole
+
+    Only the source port distinguishes such a reset from the gateway's own connections to the backend, so clients are
+    masqueraded to ports below the ephemeral range. A session address needs no such mapping, since only bgplb uses it.
+    The agent's own resets have a mark.
+    """
+    own = {canonical(lan_address)[0]} if lan_address else set()
+    candidates = (rule for forward, addresses in forwards for rule in _rules_of(forward, tuple(addresses), ports))
+    return frozenset(islice((rule for rule in candidates if rule.source not in own), MAX_GUARD_RULES))
+
+
+@lru_cache(maxsize=4096)  # each reconcile pass asks again
+def _rules_of(forward: Forward, session_addresses: tuple[str, ...], ports: range) -> tuple[Rule, ...]:
+    return tuple(_blackhole_rules(forward, session_addresses, ports))
+
+
+def _blackhole_rules(forward: Forward, session_addresses: Collection[str], ports: range) -> Iterator[Rule]:
+    family, port = canonical(forward.to)[1], forward.to_port
+    unmarked = Rule(family, RulePriority.BY_MARK, 0, fwmask=_ALL_BITS, iif="lo", tcp=True, blackhole=True)
+    rule = replace(unmarked, to=forward.to, destination_port=port)
+    for address in session_addresses:
+        if canonical(address)[1] == family:
+            yield replace(rule, source=address, source_ports=(1, UNMATCHABLE_PORT - 1))
+    if forward.masquerade:
+        # Peer-to-peer programs connect from the port that they listen on.
+        for run in (range(ports.start, port), range(port + 1, ports.stop)) if port in ports else (ports,):
+            if run:
+                yield replace(rule, source_ports=(run[0], run[-1]))

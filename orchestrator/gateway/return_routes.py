@@ -39,9 +39,9 @@ from orchestrator.agent.controller import Controller, DesiredState
 from orchestrator.agent.rules.requests import all_or_nothing
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.gateway.backend_choice import idle_forwards
-from orchestrator.gateway.check_backoff import WINDOW_S
 from orchestrator.gateway.controller import GatewayPoolController
 from orchestrator.gateway.hosted_services import hosted_routes
+from orchestrator.gateway.service_checks import WINDOW_S
 from orchestrator.gateway.session_addresses import SessionAddresses
 from orchestrator.gateway.state import NodeState
 from orchestrator.tasks.periodic import Periodic

@@ -17,7 +17,7 @@ from fsm.ports import Clock
 from fsm.records import EdgePool, EdgePoolReport, EdgeReport, TunnelConfig
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.edge import controller as edge_module
-from orchestrator.edge import health, tcp_probe
+from orchestrator.edge import health
 from orchestrator.edge.controller import EdgePoolController
 from orchestrator.edge.journal import EdgeJournal
 from orchestrator.edge.state import EdgeState
@@ -138,7 +138,7 @@ class EdgeWorld(AgentWorld[EdgePoolController]):
         patch = pytest.MonkeyPatch()
         patch.setattr(edge_module, "RouteEvents", FakeEvents)
         patch.setattr(health, "Prober", FakeProber)
-        patch.setattr(tcp_probe, "ConnectProbe", FakeConnectProbe)
+        patch.setattr(health, "ConnectProbe", FakeConnectProbe)
         self.agent = EdgePoolController(
             self._runtime("edge", self.config.name),
             config=self.config,

@@ -8,7 +8,7 @@ import pytest
 
 from fsm.fence import AcceptedCommand
 from fsm.records import EdgePool
-from orchestrator.edge.announcements import BATCH_WINDOW_S, AnnouncementBatcher
+from orchestrator.edge.bgp import BATCH_WINDOW_S, AnnouncementBatcher
 from tests.agents.fakes import MAIL, WEB
 from tests.contract.store.clocks import VirtualClock
 

@@ -8,7 +8,7 @@ import pytest
 from birdctl.errors import BirdUnreachable
 from dataplane.netlink.events import RouteChange
 from fsm.types import Session
-from orchestrator.edge.bgp_sessions import FIRST_SESSION_S, SIMULTANEOUS_S, BgpSessions
+from orchestrator.edge.bgp import FIRST_SESSION_S, SIMULTANEOUS_S, BgpSessions
 from tests.agents.fakes import FakeMonitor, make_tunnel_config
 from tests.leader.model import ManualClock
 

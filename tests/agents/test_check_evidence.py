@@ -17,9 +17,8 @@ from fsm.health.service import service_conditions, with_service
 from fsm.records import HealthCheck, NodePool, NodePoolReport
 from fsm.records.forwarding import Forward, digest
 from orchestrator.gateway import return_routes, service_checks
-from orchestrator.gateway.check_backoff import RateLimits
 from orchestrator.gateway.client_evidence import ClientErrors, ClientEvidence, Unanswered
-from orchestrator.gateway.service_checks import CheckContext, ForwardCheck, ServiceChecks
+from orchestrator.gateway.service_checks import CheckContext, ForwardCheck, RateLimits, ServiceChecks
 from orchestrator.gateway.state import NodeState
 from tests.contract.store.clocks import VirtualClock
 from tests.fsm.test_availability import SPEC, gateway

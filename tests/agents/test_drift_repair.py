@@ -11,9 +11,9 @@ import pytest
 from dataplane.errors import KernelRefused
 from dataplane.model import KernelState
 from dataplane.netlink.removals import Removal
-from orchestrator.agent import drift_repair, runtime
-from orchestrator.agent.drift_repair import DriftRepair
+from orchestrator.agent import reconciler, runtime
 from orchestrator.agent.problems import Problems
+from orchestrator.agent.reconciler import DriftRepair
 from orchestrator.gateway import tunnels
 from tests.agents.edge_world import EdgeWorld, serving
 from tests.agents.fakes import FakeRemovals
@@ -78,19 +78,17 @@ async def test_repeated_removals_are_repaired_with_backoff_and_name_the_program(
     host: DriftingHost, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     waited = []
-    for _ in range(drift_repair.BACKOFF_AFTER_REPAIRS + 4):
+    for _ in range(reconciler.BACKOFF_AFTER_REPAIRS + 4):
         host.remove()
         waited.append(await host.next_repair())
-    assert "a route of bgplb is removed repeatedly, last by ip (process 7)" in host.problems.get(
-        drift_repair.PROBLEM_KEY
-    )
-    assert waited[-1] > 4 * drift_repair.BACKOFF_S.first
-    monkeypatch.setattr(drift_repair, "BACKOFF_RESET_S", 0.01)  # real time, counted from the next repair
+    assert "a route of bgplb is removed repeatedly, last by ip (process 7)" in host.problems.get(reconciler.PROBLEM_KEY)
+    assert waited[-1] > 4 * reconciler.BACKOFF_S.first
+    monkeypatch.setattr(reconciler, "BACKOFF_RESET_S", 0.01)  # real time, counted from the next repair
     host.remove()
     await host.next_repair()
     await eventually(lambda: not host.problems, "no problem any more once it is calm")
     host.remove()
-    assert await host.next_repair() < 2 * drift_repair.BACKOFF_S.first
+    assert await host.next_repair() < 2 * reconciler.BACKOFF_S.first
 
 
 async def test_drift_repair_backoff_does_not_overflow_after_days(host: DriftingHost) -> None:
@@ -102,7 +100,7 @@ async def test_drift_repair_backoff_does_not_overflow_after_days(host: DriftingH
 
 
 async def test_agents_own_removals_are_not_reported_as_drift(host: DriftingHost) -> None:
-    for _ in range(2 * drift_repair.BACKOFF_AFTER_REPAIRS):
+    for _ in range(2 * reconciler.BACKOFF_AFTER_REPAIRS):
         host.source.notify(BY_HAND)
         await host.next_repair()
     assert (host.logged, bool(host.problems)) == ([], False)
@@ -116,7 +114,7 @@ async def test_failed_removal_subscription_is_reported_and_not_fatal() -> None:
     machine = DriftingHost()
     machine.source = Deaf()
     await DriftRepair(machine.source, machine.restore, machine.clock, machine.problems, machine.log).run()
-    assert "subscribe" in machine.problems.get(drift_repair.PROBLEM_KEY)
+    assert "subscribe" in machine.problems.get(reconciler.PROBLEM_KEY)
 
 
 def without_routes_and_rules(state: KernelState) -> KernelState:

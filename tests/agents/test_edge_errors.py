@@ -7,8 +7,8 @@ from fsm.records import Plan
 from orchestrator.agent.controller import Controller
 from orchestrator.edge import health, plans
 from orchestrator.edge.failover import CohortIndex
+from orchestrator.edge.health import TcpProbes
 from orchestrator.edge.shared_outage import SiteOutages
-from orchestrator.edge.tcp_probe import TcpProbes
 from tests.agents.edge_world import FakeProber, command, die
 from tests.agents.fakes import KEYS, MAIL
 from tests.agents.test_edge_plans import PREFIX, armed

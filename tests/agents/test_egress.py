@@ -132,9 +132,9 @@ def test_invalid_sid_from_a_node_affects_only_its_own_tenants(sid: str, why: str
 
 def test_fabric_mtu_check_reports_the_required_size() -> None:
     fabric = KernelState(links=frozenset({Link("eth1", "veth", 1400)}))
-    assert "MTU 1400, but egress.mtu is 1500" in preconditions.fabric_mtu(fabric, "eth1", 1500, True).detail
-    assert preconditions.fabric_mtu(fabric, "eth1", 1400, True).ok
-    assert "not to packets of 1400 bytes" in preconditions.fabric_mtu(fabric, "eth1", 1400, False).detail
+    assert "MTU 1400, but egress.mtu is 1500" in preconditions.check_fabric_mtu(fabric, "eth1", 1500, True).detail
+    assert preconditions.check_fabric_mtu(fabric, "eth1", 1400, True).ok
+    assert "not to packets of 1400 bytes" in preconditions.check_fabric_mtu(fabric, "eth1", 1400, False).detail
 
 
 def test_snat_port_exhaustion_is_warned_of_early() -> None:

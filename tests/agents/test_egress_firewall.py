@@ -6,9 +6,9 @@ import pytest
 
 from dataplane.firewall.evaluation import Firewall, Packets
 from fsm.records import EgressRoute
-from orchestrator.egress.firewall import blocked_tenants
 from orchestrator.egress.probes import without_probes
 from orchestrator.egress.state import EgressState
+from orchestrator.egress.tenant_checks import blocked_tenants
 from orchestrator.monitor.path.filters import edge_faults, gateway_faults
 from orchestrator.monitor.path.layout import Layout
 from tests.agents.test_egress import FABRIC, LAN, ORDER

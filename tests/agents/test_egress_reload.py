@@ -13,8 +13,8 @@ from orchestrator.agent.problems import Problems
 from orchestrator.config.files import load
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.egress.reload import PROBLEM, AttachmentReloader
-from orchestrator.egress.routes import node_error, verify_attachments
 from orchestrator.egress.state import DEVICE, EgressState, kernel_state
+from orchestrator.egress.tenant_checks import node_error, verify_attachments
 from tests.agents.test_egress import FABRIC, LAN
 
 CONFIG = FABRIC.model_copy(update={"tenants": (LAN,)})

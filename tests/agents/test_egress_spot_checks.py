@@ -12,7 +12,7 @@ from dataplane.host.traffic import Traffic
 from fsm.egress import srv6
 from fsm.records import EgressRoute
 from orchestrator.agent.problems import Problems
-from orchestrator.egress.spot_checks import PROBLEM, SpotChecks
+from orchestrator.egress.probes import SPOT_PROBLEM, SpotChecks
 from orchestrator.egress.state import ProbeTarget
 from tests.agents.test_egress import LAN, ORDER
 
@@ -138,4 +138,4 @@ async def test_sockets_that_cannot_be_opened_are_a_problem_of_the_node():
     node.refusal = KernelRefused(1, "open raw sockets")
     for _ in range(10):
         assert await node.run(2) == ()
-        assert "open raw sockets" in node.runtime.problems.get(PROBLEM)
+        assert "open raw sockets" in node.runtime.problems.get(SPOT_PROBLEM)

@@ -191,7 +191,7 @@ async def test_gateway_configures_and_announces_both_address_families(gateway: N
 def test_gateway_requires_the_forwarding_sysctl_of_each_ip_version_in_use(
     ipv4: str, ipv6: str, in_use: bool, ok: bool
 ) -> None:
-    found = preconditions.forwarding({"net.ipv4.ip_forward": ipv4, IPV6_FORWARDING: ipv6}, in_use)
+    found = preconditions.check_forwarding({"net.ipv4.ip_forward": ipv4, IPV6_FORWARDING: ipv6}, in_use)
     assert found.ok is ok
     assert (f"{IPV6_FORWARDING} = {ipv6}" in found.detail) is in_use
 

@@ -8,8 +8,8 @@ from dataplane.errors import KernelTimeout
 from dataplane.host.sysctl import IPVS_REROUTE
 from dataplane.model import Rule
 from dataplane.nft.foreign import ForeignRule, MarkUsage
-from orchestrator.gateway import host_checks
-from orchestrator.gateway.host_checks import SCAN_INTERVAL_S, ForeignRules
+from orchestrator.gateway import preconditions
+from orchestrator.gateway.preconditions import SCAN_INTERVAL_S, ForeignRules
 from tests.agents.fakes import FakeNft, linux
 from tests.agents.node_world import NodeWorld, gateway
 from tests.waiting import eventually
@@ -36,7 +36,7 @@ def is_ready(world: NodeWorld) -> bool:
 async def test_conflicting_nft_rule_is_reported_and_not_removed(
     world: NodeWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(host_checks, "SCAN_INTERVAL_S", 0.0)
+    monkeypatch.setattr(preconditions, "SCAN_INTERVAL_S", 0.0)
     async with gateway(world):
         nft_of(world).foreign.append(OLD)
         await eventually(lambda: "foreign-marks" in world.failed(), "the precondition failing")

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from birdctl.errors import BirdUnreachable
-from orchestrator.edge.announcements import POLL_S, RoutePoller
+from orchestrator.edge.bgp import ROUTE_POLL_S, RoutePoller
 from tests.agents.fakes import FakeMonitor
 from tests.contract.store.clocks import VirtualClock
 
@@ -72,9 +72,9 @@ async def test_route_poller_drops_the_announcements_of_a_removed_gateway(edge):
 async def test_route_polling_pauses_during_a_failover(edge):
     edge.busy, edge.bird.learned[SESSION] = True, (FIRST, SECOND)
     task = asyncio.create_task(edge.poller.run())
-    await edge.clock.advance(5 * POLL_S)
+    await edge.clock.advance(5 * ROUTE_POLL_S)
     assert edge.changed == []
     edge.busy = False
-    await edge.clock.advance(POLL_S)
+    await edge.clock.advance(ROUTE_POLL_S)
     task.cancel()
     assert edge.changed == [SECOND]

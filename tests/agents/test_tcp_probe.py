@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from orchestrator.edge.tcp_probe import GRACE_MISSES, TcpProbes
+from orchestrator.edge.health import TCP_GRACE_MISSES, TcpProbes
 from tests.agents.edge_world import EdgeWorld, FakeConnectProbe, serving
 from tests.waiting import eventually
 
@@ -39,7 +39,7 @@ async def test_gateway_that_blocks_new_connections_is_reported(world: EdgeWorld)
 
 def test_tcp_probes_are_compared_per_address_family() -> None:
     """A firewall of the whole site drops the IPv6 ones: that is no gateway's fault."""
-    never: Any = SimpleNamespace(status="unknown", has_replied=False, missed=GRACE_MISSES)
+    never: Any = SimpleNamespace(status="unknown", has_replied=False, missed=TCP_GRACE_MISSES)
     good: Any = SimpleNamespace(status="passing", has_replied=True, missed=0)
     nobody: Any = None
     newcomers = TcpProbes(nobody, nobody, lambda: None)

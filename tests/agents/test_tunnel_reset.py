@@ -8,8 +8,7 @@ import pytest
 from birdctl import names
 from dataplane.errors import KernelRefused
 from dataplane.wireguard.port import DeviceState, PeerState, PeerUpdate
-from orchestrator.gateway.one_way import OneWayTunnels
-from orchestrator.gateway.tunnels import RESET_AFTER_S, SILENT_S, TunnelResetter
+from orchestrator.gateway.tunnels import RESET_AFTER_S, SILENT_S, OneWayTunnels, TunnelResetter
 from tests.cli.fakes import InstantClock
 
 POLL_S = 0.25

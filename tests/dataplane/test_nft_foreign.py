@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from dataplane.nft.foreign import ForeignRule, MarkUsage, find_conflicts
-from orchestrator.gateway.preconditions import foreign_marks
+from orchestrator.gateway.preconditions import check_foreign_marks
 
 OURS = MarkUsage(frozenset({0x0100_0000}), 0xFF00_0000, frozenset({"bgplb-e0"}))
 CONNMARK = {"xt": {"type": "target", "name": "CONNMARK"}}
@@ -41,7 +41,7 @@ def test_harmless_iptables_rules_are_not_reported_as_connmark_conflicts(
 
 
 def test_connmark_with_an_unknown_mask_leaves_the_gateway_ready() -> None:
-    assert foreign_marks(OURS, (), find_conflicts(listing(CONNMARK), OURS)).ok
+    assert check_foreign_marks(OURS, (), find_conflicts(listing(CONNMARK), OURS)).ok
 
 
 @pytest.mark.parametrize(

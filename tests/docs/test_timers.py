@@ -10,8 +10,7 @@ from fsm.records.finishing import DEFAULT_DRAIN_S
 from orchestrator.agent import bursts
 from orchestrator.edge import reset_guard as edge_guard
 from orchestrator.edge import routes, shared_outage
-from orchestrator.gateway import host_checks, one_way, tunnels
-from orchestrator.gateway import reset_guard as gateway_guard
+from orchestrator.gateway import forwards, preconditions, tunnels
 from orchestrator.leader import backlog
 from orchestrator.store.port import MAX_TXN_OPS
 from tests.docs.pages import read_page
@@ -46,11 +45,11 @@ STATEMENTS = [
     f"One holds {MAX_TXN_OPS - 2} operations",
     f"after {tunnels.RESET_AFTER_S:g} s; every {tunnels.FAST_RETRY_S:g} s",
     f"later every {tunnels.SLOW_RETRY_S:g} s",
-    f"a new source port after {one_way.FIRST_CHANGE_AFTER * one_way.INTERVAL_S:g} s",
+    f"a new source port after {tunnels.FIRST_CHANGE_AFTER * tunnels.ONE_WAY_INTERVAL_S:g} s",
     f"is resolved | every {resolver.REFRESH_S:g} s",
-    f"marks | every {host_checks.SCAN_INTERVAL_S:g} s",
+    f"marks | every {preconditions.SCAN_INTERVAL_S:g} s",
     f"{edge_guard.MAX_RULES:,} port ranges, and {edge_guard.MAX_RESERVED_PORTS} ports",
-    f"| gateway | {gateway_guard.MAX_RULES} rules",
+    f"| gateway | {forwards.MAX_GUARD_RULES} rules",
     f"objects from {routes.MIN_SHARED_ROUTES} prefixes",
     f"{backlog.GRACE_PER_MOVE_S * 1000:g} ms for each pool in transition beyond {backlog.MOVES_WITHOUT_GRACE},",
     f"{backlog.GRACE_PER_POOL_S * 1000:g} ms for each pool beyond {backlog.POOLS_WITHOUT_GRACE:,}",

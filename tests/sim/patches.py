@@ -18,7 +18,7 @@ from orchestrator.agent.controller import Controller
 from orchestrator.agent.runtime import AgentRuntime
 from orchestrator.daemons import agents, edge_agent, node_agent, orchestrator, replica
 from orchestrator.edge import controller as edge
-from orchestrator.edge import health, kept_flows, lines, tcp_probe
+from orchestrator.edge import health, kept_flows, lines
 from orchestrator.edge.controller import EdgePoolController
 from orchestrator.egress import controller as node_egress
 from orchestrator.gateway import client_evidence, forwards, reply_guard, service_checks
@@ -207,7 +207,7 @@ REPLACED: dict[tuple[Any, str], Any] = {
     (lan, "EchoSockets"): uplinks.LanEcho,
     (connect, "socket"): SimpleNamespace(**vars(socket) | {"socket": uplinks.TcpSocket}),
     (connect, "_reached_responder"): lambda attempt: attempt.reached,
-    (tcp_probe, "ConnectProbe"): inputs.SimConnectProbe,
+    (health, "ConnectProbe"): inputs.SimConnectProbe,
     (kernel, "read_private_key"): lambda _path: SimpleNamespace(public=current_host().public_key),
 }
 

@@ -25,17 +25,16 @@ from fsm.records import Plan, PoolSpec
 from fsm.records.finishing import Remaining
 from fsm.types import PoolState
 from orchestrator.agent import store_session
-from orchestrator.edge import bgp_sessions, fallback, health, kept_flows, reconciler, shared_outage
-from orchestrator.edge.bgp_sessions import BgpSessions
+from orchestrator.edge import bgp, fallback, health, kept_flows, reconciler, shared_outage
+from orchestrator.edge.bgp import BgpSessions
 from orchestrator.edge.commands import CommandQueue
 from orchestrator.edge.controller import EdgePoolController
 from orchestrator.edge.failover import FailoverExecutor
 from orchestrator.edge.keeper import FlowKeeper
 from orchestrator.edge.moves import PoolMover
 from orchestrator.edge.shared_outage import SiteOutages
-from orchestrator.edge.shared_prefixes import SharedPrefixes
 from orchestrator.edge.state import EdgeState
-from orchestrator.edge.steering import Steering
+from orchestrator.edge.steering import SharedPrefixes, Steering
 from orchestrator.egress import recovery
 from orchestrator.egress.controller import TenantEgress
 from orchestrator.leader import egress, gateway_health, transactions
@@ -455,7 +454,7 @@ PLANTED: dict[str, Planted] = {
         _returns(BgpSessions, "_expect_sessions"), ("N1",), leaderless=(1,)
     ),
     "a rebooted edge waits for no session": Planted(
-        _both(_patch(bgp_sessions, "FIRST_SESSION_S", 0), _patch(shared_outage, "COLD_GRACE_S", 0)), ("N2",),
+        _both(_patch(bgp, "FIRST_SESSION_S", 0), _patch(shared_outage, "COLD_GRACE_S", 0)), ("N2",),
         leaderless=(6,),
     ),
     "several edges wait for a leader for ever": Planted(

@@ -17,7 +17,7 @@ from dataplane.host.atomic_file import write_for_bird
 from dataplane.host.namespace import in_namespace
 from dataplane.model import Address
 from dataplane.netlink.netlink import Netlink
-from orchestrator.edge.announcements import RoutePoller
+from orchestrator.edge.bgp import RoutePoller
 from tests.contract.bird.gateways import LoopClock, RealGateway, same_timestamp, until_seen, until_up
 from tests.contract.bird.pair import (
     EDGE_SESSION,

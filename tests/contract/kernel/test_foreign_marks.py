@@ -9,7 +9,7 @@ from dataplane.host.programs import path_of
 from dataplane.kernel import LinuxKernel
 from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.rules import GatewayRules, MarkedTunnel
-from orchestrator.gateway.preconditions import foreign_marks
+from orchestrator.gateway.preconditions import check_foreign_marks
 from tests.contract.kernel.conftest import ip, need
 
 MARK, MASK, DEVICE = 0x0100_0000, 0xFF00_0000, "bgplb-e0"
@@ -94,7 +94,7 @@ async def test_suggested_command_removes_only_the_conflicting_mark_rule(namespac
     kernel = LinuxKernel.of(namespace)
     try:
         (rule,) = await kernel.nft.conflicts(OURS)
-        assert foreign_marks(OURS, (), (rule,)).detail.startswith(
+        assert check_foreign_marks(OURS, (), (rule,)).detail.startswith(
             f"rule {rule.handle} of chain pre in nft table inet old {COPIES}: "
             f"nft delete rule inet old pre handle {rule.handle}; or change marks.mask (now 0xff000000) to other bits"
         )
@@ -117,10 +117,10 @@ async def test_foreign_ip_rule_matching_the_bgplb_fwmark_is_reported_but_bgplbs_
         rules = (await kernel.netlink.read([])).rules
     finally:
         await kernel.close()
-    named = foreign_marks(OURS, rules, ())
+    named = check_foreign_marks(OURS, rules, ())
     assert not named.ok
     assert [part for part in named.detail.split("; ") if part.startswith("ip rule")] == [
         "ip rule 900 (fwmark 0x1000000/0xff000000 to table 100) is foreign and matches bgplb's mark: " + command
         for command in ("ip rule del priority 900", "ip -6 rule del priority 900")
     ]
-    assert foreign_marks(OURS, [rule for rule in rules if rule.priority != 900], ()).ok
+    assert check_foreign_marks(OURS, [rule for rule in rules if rule.priority != 900], ()).ok

@@ -16,7 +16,7 @@ from dataplane.nft.table import Nft
 from dataplane.probe.service import path_error
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.edge.reset_guard import ResetGuard
-from orchestrator.gateway.reset_guard import guard_rules, nat_ports
+from orchestrator.gateway.forwards import nat_ports, reset_guard_rules
 from tests.contract.kernel.conftest import converge, inside, ip
 from tests.contract.kernel.test_published_ports import DockerGateway
 
@@ -122,7 +122,7 @@ async def test_mapping_a_port_keeps_the_edges_open_connection_on_it(hosts, sourc
 def test_gateway_snat_uses_ports_below_the_ephemeral_range_only_if_there_are_enough():
     assert nat_ports(range(32768, 61000)) == range(1024, 32768)
     assert not nat_ports(range(15000, 65536))
-    assert not guard_rules([(Forward(POOL[4], "tcp", 443, 443, CLIENT[4], 443), ())], range(0), lan_address="")
+    assert not reset_guard_rules([(Forward(POOL[4], "tcp", 443, 443, CLIENT[4], 443), ())], range(0), lan_address="")
 
 
 @pytest.fixture(params=[4, 6], ids=["ipv4", "ipv6"])
@@ -130,7 +130,7 @@ async def gateway(request, make_namespace):
     """A gateway with a guarded forward to the site's `container`. Its `lan` address acts as session address."""
     with DockerGateway(make_namespace, request.param) as site:
         site.forward, ports = Forward(site.pool, "tcp", 443, 443, site.inner, 8080), nat_ports(range(32768, 61000))
-        site.rules = guard_rules([(site.forward, [site.lan])], ports, lan_address="")
+        site.rules = reset_guard_rules([(site.forward, [site.lan])], ports, lan_address="")
         site.nft = forward_rules([site.forward], (), {site.forward: ports})
         await install(site.gateway, site.rules)
         assert await Nft(site.gateway).ensure(site.nft)
@@ -174,5 +174,5 @@ async def test_gateway_blocks_local_connections_from_a_session_address_except_it
 
 async def test_session_address_equal_to_the_gateways_lan_address_does_not_block_local_connections(gateway):
     forwards = [(gateway.forward, [gateway.lan])]
-    await install(gateway.gateway, guard_rules(forwards, range(1024, 32768), lan_address=gateway.lan))
+    await install(gateway.gateway, reset_guard_rules(forwards, range(1024, 32768), lan_address=gateway.lan))
     assert await path_error(gateway.inner, 8080, gateway.lan, gateway.gateway, 3, 50000) == 0

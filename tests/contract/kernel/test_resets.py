@@ -26,7 +26,7 @@ from dataplane.segments import ACK, SYN, SegmentSender, reverse
 from fsm.records import NodePool
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.edge.reset_guard import ResetGuard
-from orchestrator.gateway.reset_guard import guard_rules
+from orchestrator.gateway.forwards import reset_guard_rules
 from orchestrator.gateway.resets import dead_end_test
 from tests.contract.kernel.conftest import need, shell, socket_in
 from tests.contract.kernel.test_reset_guard import install
@@ -105,7 +105,7 @@ class Site(ExitStack):
             forward = Forward(self.pool, "tcp", PORT, PORT, to[gateway] if to else self.server, PORT, masquerade)
             marking = GatewayRules((MarkedTunnel(TUNNEL, EDGE_MARK),), MASK, 1280).ruleset()
             rules = forward_rules([forward], [forward] if to else [], {} if to else {forward: NAT_PORTS})
-            await install(gateway, guard_rules([] if to else [(forward, ())], NAT_PORTS, lan_address=""))
+            await install(gateway, reset_guard_rules([] if to else [(forward, ())], NAT_PORTS, lan_address=""))
             await Nft(gateway).ensure(joined(marking, rules, more(gateway)))
         self.node_pool = NodePool((self.pool,), True, 1, forwards=(replace(forward, to="") if to else forward,))
 
