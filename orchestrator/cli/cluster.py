@@ -57,7 +57,7 @@ def _detach(kubeconfig: KubeconfigOption = None, group: GroupOption = DEFAULT_GR
     """
     from fsm.text import name_list
     from orchestrator.kube.api.client import Api, ApiError
-    from orchestrator.kube.detach import BINDING, Detacher, has_crds, is_installed
+    from orchestrator.kube.uninstall import BINDING, Detacher, has_crds, is_installed
     from orchestrator.process.clock import BootClock, iso, wall_ms
 
     async def main() -> dict[str, str]:

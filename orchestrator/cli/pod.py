@@ -182,8 +182,7 @@ def stop_all(
     """
     import structlog
 
-    from orchestrator.kube.detach import Detacher, revoke_orchestrators
-    from orchestrator.kube.uninstall import Uninstall
+    from orchestrator.kube.uninstall import Detacher, Uninstall, revoke_orchestrators
     from orchestrator.process.clock import BootClock, iso, wall_ms
 
     async def stop(api: Api) -> None:

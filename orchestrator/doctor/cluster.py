@@ -14,8 +14,7 @@ from orchestrator.doctor.platforms import check_platform, read_platform
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer, Lister
 from orchestrator.kube.api.resources import DEPLOYMENTS, GROUPS, PEERS, POOLS, ROUTES, SERVICES, Object, Resource
-from orchestrator.kube.detach import BINDING, is_installed
-from orchestrator.kube.enrolment import report
+from orchestrator.kube.enrolment import secrets
 from orchestrator.kube.enrolment.secrets import IDENTITY, LOGINS, KeptSecret
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.metallb.address_ranges import merge, subtract
@@ -24,6 +23,7 @@ from orchestrator.kube.services.in_use import read_external_ips
 from orchestrator.kube.services.service import Service
 from orchestrator.kube.services.service_annotations import FOREIGN_ADDRESS_FIX
 from orchestrator.kube.status.pools import RESERVED_SUFFIX
+from orchestrator.kube.uninstall import BINDING, is_installed
 from orchestrator.manifests.addresses import entry_span
 
 Objects = Mapping[str, Object]
@@ -236,14 +236,14 @@ def _joins(deployment: Object) -> bool:
 
 
 async def _check(api: Api, namespace: str) -> Finding:
-    for warning in await report.published(api, namespace):
+    for warning in await secrets.published_report(api, namespace):
         return (fail if warning.urgent else warn)(KEYS_PART, warning.detail, warning.fix)
-    fix = f"a running enroller restores it; {report.logs_hint(namespace)}"
+    fix = f"a running enroller restores it; {secrets.logs_hint(namespace)}"
     for layout in (IDENTITY, LOGINS):
         stored = await KeptSecret(api, namespace, layout).read()
         intact = [name for name, secret in stored.items() if layout.is_intact(secret.data)]
         if not intact and layout is IDENTITY:
-            return fail(KEYS_PART, report.LOST_KEY, f"if the cluster had joined, {report.LOST_KEY_FIX}")
+            return fail(KEYS_PART, secrets.LOST_KEY, f"if the cluster had joined, {secrets.LOST_KEY_FIX}")
         if not intact:
             return fail(KEYS_PART, f"the Secret {layout.name} has no keys, so no orchestrator can start", fix)
         if layout.name not in intact:

@@ -28,7 +28,7 @@ from orchestrator.kube.inputs.endpoints import Endpoints
 from orchestrator.kube.inputs.intent_feed import IntentFeed
 from orchestrator.kube.inputs.nodes import CILIUM_NODES, CiliumNode, ClusterNode, address_problems
 from orchestrator.kube.inputs.pods import Pods
-from orchestrator.kube.inputs.source_policies import SourcePolicies
+from orchestrator.kube.inputs.service_probes import SourcePolicies
 from orchestrator.kube.metallb import advertisements
 from orchestrator.kube.metallb.address_ranges import range_text
 from orchestrator.kube.metallb.ownership import ForeignPools

@@ -12,7 +12,7 @@ from orchestrator.kube.egress_controller import EgressController
 from orchestrator.kube.inputs.endpoints import Endpoints
 from orchestrator.kube.inputs.nodes import CiliumNode, ClusterNode
 from orchestrator.kube.inputs.pods import Pods
-from orchestrator.kube.inputs.source_policies import SourcePolicies
+from orchestrator.kube.inputs.service_probes import SourcePolicies
 from orchestrator.kube.metallb.ownership import ForeignPools
 from orchestrator.kube.services.allocation import ServiceController
 from orchestrator.kube.services.in_use import AddressesInUse

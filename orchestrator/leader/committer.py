@@ -13,7 +13,7 @@ from fsm.pool.effects import Failed, FailureKind
 from fsm.ports import Clock
 from fsm.records import EgressPolicySpec, HistoryEntry
 from orchestrator.leader import egress
-from orchestrator.leader.backoff import Backoff, subject_of
+from orchestrator.leader.backlog import Backoff, subject_of
 from orchestrator.leader.pacing import ALL_WORK, RESYNC, Pacer
 from orchestrator.leader.transactions import Batch, TransactionWriter, chunks
 from orchestrator.process.log import transition, transition_level

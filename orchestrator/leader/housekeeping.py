@@ -16,11 +16,10 @@ from fsm.shards import machine_name, pool_name
 from fsm.text import attributed
 from fsm.types import END_CONNECTIONS_VERB, HANDOVER_VERB, PING_VERB
 from orchestrator.leader import deleted_pools, egress
-from orchestrator.leader.address_lists import ListDistributor
-from orchestrator.leader.backoff import Backoff
+from orchestrator.leader.address_lists import GatewayFilters, ListDistributor
+from orchestrator.leader.backlog import Backoff
 from orchestrator.leader.claims import end_released_claims, expire_claims, release_claim
 from orchestrator.leader.epochs import last_epoch
-from orchestrator.leader.gateway_filters import GatewayFilters
 from orchestrator.leader.intent import (
     IntentReconciler,
     departed_agent_writes,

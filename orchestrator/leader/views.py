@@ -13,13 +13,13 @@ from fsm.keys import MachineId
 from fsm.kinds import KINDS
 from fsm.pool.table import MOVING
 from fsm.pool.view import PoolView
-from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord
+from fsm.records import EdgeGatewaySpec, EdgePoolReport, PoolRecord, PoolSpec
+from fsm.shards import MAX_SPREAD, pool_name, shard_name, shard_names
 from fsm.types import Heartbeat, PoolState
 from orchestrator.leader.backlog import Backlog, Deadlines, Priority
 from orchestrator.leader.epochs import highest_reported, was_allocated
 from orchestrator.leader.gateway_health import HealthTracker
 from orchestrator.leader.placement import AffinityTracker, PlacementTracker, PoolTimers
-from orchestrator.leader.shards import ShardTracker
 from orchestrator.store.cache import Job, StoreCache, WorkItems
 from orchestrator.store.rate_limit import RateLimiter
 
@@ -269,3 +269,31 @@ class PoolViews(Mapping[MachineId, PoolView]):
 
     def __len__(self) -> int:
         return len(_machines(self._cache, self._cache.groups()))
+
+
+class ShardTracker:
+    """Adds to a shard's view what `fsm.pool.balance` needs to know about the rest of its pool.
+
+    Remembers since when each gateway has been ready for each shard, which includes the pool's health check.
+    """
+
+    def __init__(self, cache: StoreCache, timers: PoolTimers | None) -> None:
+        self._cache = cache
+        self._timers = timers or PoolTimers(cache)
+
+    def extended(self, view: PoolView, spec: PoolSpec) -> PoolView:
+        if self._cache.shards_of([MachineId("pool", spec.name)]) and not spec.deleted:
+            view = replace(view, departing=self._departing(spec))
+        if spec.spread == 1:
+            self._timers.stop(spec.name, "shard")
+            return view
+        names = (name for name, gateway in view.gateways.items() if gateway.ready)
+        ready = self._timers.track(spec.name, "shard", names, view.now_s)
+        records = self._cache.pools
+        siblings = tuple(records[name] for name in shard_names(spec) if name != spec.name and name in records)
+        return replace(view, siblings=siblings, ready_since_s=ready)
+
+    def _departing(self, spec: PoolSpec) -> tuple[PoolRecord, ...]:
+        """Their records are deleted in the pass that first gets here."""
+        names = (shard_name(pool_name(spec.name), index) for index in range(spec.spread, MAX_SPREAD))
+        return tuple(filter(None, map(self._cache.pools.get, names)))

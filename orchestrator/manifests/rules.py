@@ -1,7 +1,7 @@
 """Validates manifest objects against each other. When two objects conflict, the newer one is rejected.
 
 Each rule reports only the first conflict of a field, so that time and errors grow linearly with the objects.
-A new rule about pools must also be known to `orchestrator.kube.inputs.pool_index`, which leaves out unaffected ones.
+A new rule about pools must also be known to `orchestrator.kube.inputs.source`, which leaves out unaffected ones.
 """
 
 from bisect import bisect_right

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from orchestrator.kube.api.client import ApiError
 from orchestrator.kube.enrolment import enroller
 from orchestrator.kube.enrolment import secrets as enrolment_secrets
-from orchestrator.kube.enrolment.identity import NODE_CLAIM, REQUESTS, Request, validate_request
+from orchestrator.kube.enrolment.enroller import NODE_CLAIM, REQUESTS, Request, validate_request
 from orchestrator.kube.enrolment.secrets import IDENTITY, LABELS, MANAGER, KeptSecret
 from orchestrator.pki.authority import CA, Authority
 from orchestrator.pki.keys import InvalidRequest, new_key, subject_of

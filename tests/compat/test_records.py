@@ -18,7 +18,7 @@ from fsm.records.usage import UsageReport
 from orchestrator.agent.list_store import list_files
 from orchestrator.build import Build, read_build
 from orchestrator.dns import settings
-from orchestrator.kube.enrolment import report, secrets
+from orchestrator.kube.enrolment import secrets
 from orchestrator.manifests.folder import read_folder
 from orchestrator.status import turns
 from orchestrator.status.edge_snapshot import read_snapshot, snapshot_file
@@ -78,7 +78,7 @@ def test_the_translation_log_names_the_tenant(root):
 def test_files_lose_no_field(root):
     folder = root / "lib"
     assert_whole(read_snapshot(file := snapshot_file(folder, "server"), 5.0), file.read_text())
-    warnings, names = (folder / report.ENTRY).read_bytes(), (folder / settings.FILE).read_bytes()
+    warnings, names = (folder / secrets.REPORT_ENTRY).read_bytes(), (folder / settings.FILE).read_bytes()
     assert_whole(msgspec.json.decode(warnings, type=list[HostWarning]), warnings)
     rewritten = settings.as_text(settings.parse(names, folder / settings.FILE))
     assert_whole(yaml.safe_load(rewritten), json.dumps(yaml.safe_load(names)))

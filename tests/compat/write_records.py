@@ -18,7 +18,7 @@ from dataplane.sync import log_files as log
 from fsm.records import EdgePoolReport, EdgeReport, clients, servers, telemetry, usage
 from fsm.records.host import HostWarning
 from orchestrator.dns import settings
-from orchestrator.kube.enrolment import report, secrets
+from orchestrator.kube.enrolment import secrets
 from orchestrator.manifests.address_lists import StoredList
 from orchestrator.manifests.folder import read_folder
 from orchestrator.manifests.list_files import parse_list
@@ -86,7 +86,7 @@ def write_files(folder):
     writer.close()
     snapshot = edge_snapshot.EdgeSnapshot(5.0, EdgeReport("i"), {"web": EdgePoolReport(1, "gw-a")}, {"schema": 1})
     state_file.save(edge_snapshot.snapshot_file(folder, "server"), snapshot)
-    (folder / report.ENTRY).write_bytes(msgspec.json.encode([HostWarning("clients", "detail", "fix", True)]))
+    (folder / secrets.REPORT_ENTRY).write_bytes(msgspec.json.encode([HostWarning("clients", "detail", "fix", True)]))
     hosted = settings.DnsName(name="a.example.net", provider="cloudflare", token="x" * 40, ttl_s=60, ports=("80/tcp",))
     hooked = settings.DnsName(name="b.example.net", hook="lexicon", token="example")
     (folder / settings.FILE).write_text(settings.as_text([hosted, hooked]))

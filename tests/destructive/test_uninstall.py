@@ -15,10 +15,9 @@ from orchestrator.daemons import pod_cleanup
 from orchestrator.kube.api.client import ApiError
 from orchestrator.kube.api.resources import GROUPS, NETWORK_GATEWAYS, PEERS, POLICIES, POOLS, ROUTES
 from orchestrator.kube.api.workqueue import WorkQueue
-from orchestrator.kube.detach import BINDING, BINDINGS, MESSAGE, REASON, Detacher, revoke_orchestrators
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.status.patches import Write
-from orchestrator.kube.uninstall import Uninstall
+from orchestrator.kube.uninstall import BINDING, BINDINGS, MESSAGE, REASON, Detacher, Uninstall, revoke_orchestrators
 from orchestrator.manifests.manifests import GROUP
 from orchestrator.process.instance import InstanceError
 from orchestrator.process.process import DONE

@@ -15,7 +15,7 @@ from bgplb_lab.control import wait_for
 from cryptography import x509
 
 from orchestrator.config.sections import Etcd
-from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER, USAGES
+from orchestrator.kube.enrolment.enroller import REQUESTS, SIGNER, USAGES
 from orchestrator.manifests.manifests import API_VERSION
 from orchestrator.pki.authority import LIFETIME, Authority
 from orchestrator.pki.keys import needs_renewal, new_key, node_csr

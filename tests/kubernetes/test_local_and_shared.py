@@ -10,7 +10,7 @@ from fsm.records import EdgePool, PathFault
 from fsm.records.forwarding import PortMapping
 from orchestrator.kube.api.client import ApiError
 from orchestrator.kube.api.resources import EVENTS, GROUPS, POOLS, SERVICES, SLICES
-from orchestrator.kube.inputs.source_policies import NETWORK_POLICIES
+from orchestrator.kube.inputs.service_probes import NETWORK_POLICIES
 from orchestrator.kube.services.service import PROBE_ANNOTATION, PUBLIC_ANNOTATION, SERVED
 from orchestrator.kube.status import status_writer
 from tests.kubernetes.fake_api import refusal

@@ -19,10 +19,8 @@ from fsm.records.reports import CheckBasis
 from fsm.records.service_probes import ServiceProbeResult, ServiceTarget
 from orchestrator.edge import service_probes
 from orchestrator.kube.inputs.endpoints import Endpoint
-from orchestrator.kube.inputs.missed_pods import MissedPods
 from orchestrator.kube.inputs.nodes import CiliumNode, ClusterNode, addresses_beside
-from orchestrator.kube.inputs.service_targets import Candidates, TargetSelector
-from orchestrator.kube.inputs.source_policies import SourcePolicies, read_policy
+from orchestrator.kube.inputs.service_probes import Candidates, MissedPods, SourcePolicies, TargetSelector, read_policy
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.service import read_service
 from tests.agents.test_service_probes import edge  # noqa: F401 - a fixture

@@ -24,7 +24,7 @@ from fsm.records import (
     TunnelConfig,
 )
 from fsm.types import MANUAL
-from orchestrator.kube import detach
+from orchestrator.kube import uninstall
 from orchestrator.kube.api.resources import GROUPS, PEERS, POOLS, ROUTES, BasicMetadata, Metadata, Object, Resource
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.metallb.ownership import MANAGED_LABELS
@@ -190,7 +190,7 @@ def test_every_condition_has_the_generation_that_its_status_describes(processed:
 
 def test_an_uninstall_leaves_a_condition_of_the_current_generation() -> None:
     api, _ = started()
-    status = detach._final_status(api.objects_of(POOLS)["web"], LATER)
+    status = uninstall._final_status(api.objects_of(POOLS)["web"], LATER)
     assert {(each["type"], each["observedGeneration"]) for each in status["conditions"]} == {
         ("Ready", 3), ("Allocatable", 3),
     }  # fmt: skip

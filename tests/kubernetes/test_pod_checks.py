@@ -9,8 +9,8 @@ import pytest
 from fsm.records import NodeReport, TunnelConfig
 from fsm.records.cluster import Backend, ClusterReport, PodTarget, Replacement, ReplacementReport
 from orchestrator.kube.api.resources import PEERS
-from orchestrator.kube.inputs import missed_pods
 from orchestrator.kube.inputs import nodes as inputs_nodes
+from orchestrator.kube.inputs import service_probes
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import OURS, Operator, query_orchestrator
 from tests.kubernetes.test_existing_cluster import nodes, operator, owned_by  # noqa: F401 - fixtures
@@ -110,7 +110,7 @@ async def test_gateways_learn_a_ciliumnodes_address_and_which_silent_pod_no_poli
         cluster.kubectl("patch", "endpointslice/probed", "-n", OURS.namespace, "--type=json", "-p", json.dumps(added))
 
     monkeypatch.setattr(inputs_nodes, "SAMPLE_INTERVAL_S", 0.0)
-    monkeypatch.setattr(missed_pods, "UNEVEN_AFTER_S", 0.0)
+    monkeypatch.setattr(service_probes, "UNEVEN_AFTER_S", 0.0)
     try:
         await asyncio.to_thread(install_cilium)
         await operator.serving()

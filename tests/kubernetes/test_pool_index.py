@@ -5,8 +5,7 @@ from unittest.mock import patch
 from hypothesis import strategies as st
 
 from orchestrator.kube.api.resources import NETWORK_GATEWAYS
-from orchestrator.kube.inputs.pool_index import PoolIndex
-from orchestrator.kube.inputs.source import AcceptedNames, build_intent
+from orchestrator.kube.inputs.source import AcceptedNames, PoolIndex, build_intent
 from orchestrator.manifests import limits, rules
 from orchestrator.manifests.manifests import EIPPool
 from tests.kubernetes.test_source import GROUP, LEASE_MS, group, make_object, pool

@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from orchestrator.kube.api.resources import EVENTS, GROUPS, NODES, PEERS, POOLS, ROUTES, SERVICES, SLICES, Resource
-from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER
+from orchestrator.kube.enrolment.enroller import REQUESTS, SIGNER
 from orchestrator.kube.metallb.advertisements import resources
 from tests.kubernetes.cluster import ControlPlane
 

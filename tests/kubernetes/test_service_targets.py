@@ -6,8 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from orchestrator.kube.inputs.endpoints import Endpoint
-from orchestrator.kube.inputs.service_targets import Candidates, TargetSelector
-from orchestrator.kube.inputs.source_policies import read_policy
+from orchestrator.kube.inputs.service_probes import Candidates, TargetSelector, read_policy
 from orchestrator.kube.services.in_use import AddressesInUse
 from tests.kubernetes.test_pool_services import WEB, Leader, service
 

@@ -96,9 +96,13 @@ GROUPS = {
     ),
     "enrolment": Group(
         {
-            "orchestrator/kube/enrolment/identity.py": ("validate_request", "Request.has_condition"),
             "orchestrator/kube/enrolment/enroller.py": (
-                *(f"Approver.{name}" for name in ("_pending", "_process", "_is_superseded", "_set_condition")),
+                "validate_request",
+                "Request.has_condition",
+                "Approver._pending",
+                "Approver._process",
+                "Approver._is_superseded",
+                "Approver._set_condition",
                 "Enroller",
             ),
             "orchestrator/kube/enrolment/secrets.py": (
@@ -351,11 +355,16 @@ GROUPS = {
     ),
     "uninstall": Group(
         {
-            "orchestrator/kube/uninstall.py": tuple(
-                f"Uninstall.{name}"
-                for name in ("stop", "_cleaned", "_remove", "_until_gone", "_end_pods", "_delete", "_until")
+            "orchestrator/kube/uninstall.py": (
+                "Uninstall.stop",
+                "Uninstall._cleaned",
+                "Uninstall._remove",
+                "Uninstall._until_gone",
+                "Uninstall._end_pods",
+                "Uninstall._delete",
+                "Uninstall._until",
+                "Detacher._for_object",
             ),
-            "orchestrator/kube/detach.py": ("Detacher._for_object",),
             "orchestrator/daemons/pod_cleanup.py": ("purge", "remove_all"),
         },
         ("tests/destructive/test_uninstall.py",),
@@ -480,7 +489,7 @@ GROUPS = {
         {
             "orchestrator/kube/status/patches.py": ("_finalizer", "_is_finalised", "_was_deleted"),
             "orchestrator/kube/metallb/ownership.py": ("is_managed",),
-            "orchestrator/kube/detach.py": ("revoke_orchestrators",),
+            "orchestrator/kube/uninstall.py": ("revoke_orchestrators",),
         },
         ("tests/kubernetes/test_patches.py", "tests/destructive/test_uninstall.py"),
     ),

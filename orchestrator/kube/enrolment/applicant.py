@@ -14,7 +14,7 @@ import structlog
 from fsm.backoff import Backoff
 from fsm.ports import Clock
 from orchestrator.kube.api.client import Api, ApiError
-from orchestrator.kube.enrolment.identity import REQUESTS, SIGNER, USAGES, Request
+from orchestrator.kube.enrolment.enroller import REQUESTS, SIGNER, USAGES, Request
 from orchestrator.pki.authority import LIFETIME
 from orchestrator.pki.extension import outlasts
 from orchestrator.pki.keys import USER, InvalidRequest, expiry_of, needs_renewal, new_key, node_csr

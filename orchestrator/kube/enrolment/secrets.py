@@ -1,18 +1,24 @@
-"""Keeps the enroller's keys where a deployment tool cannot destroy them.
+"""Keeps the enroller's keys where a deployment tool cannot destroy them, and reports those that it cannot restore.
 
 The enroller creates its own Secrets, which no tool tracks. It also fills a spare of each, which the chart declares
 empty. Each is repaired from the other.
+
+The enroller has no login for etcd. So it writes a ConfigMap, which exists only while there is a problem. The
+orchestrators mount it for `bgplb status`, and `bgplb doctor --kubeconfig` reads it also if none of them can start.
 """
 
 import base64
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
 import structlog
 from cryptography import x509
 
+from dataplane import nesting
 from fsm.ports import Clock
+from fsm.records.host import HostWarning
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.informer import Informer
 from orchestrator.kube.api.resources import BasicMetadata, Resource
@@ -132,3 +138,49 @@ class KeptSecret:
             await self._api.apply(path, empty | {"type": "Opaque"}, MANAGER)
         data = {key: None if value is None else base64.b64encode(value).decode() for key, value in changes.items()}
         await self._api.call("PATCH", path, body={"data": data}, content="application/merge-patch+json")
+
+
+REPORT_NAME = "enroller-warnings"
+REPORT_ENTRY = "warnings.json"
+LOST_KEY = f"the Secret {IDENTITY.name} has no key, so no certificate is issued or renewed"
+LOST_KEY_FIX = (
+    "restore it from a backup; or run 'bgplb cluster remove' and 'bgplb token create' on the server,"
+    " and set the chart's value `token` (docs/guides/gitops.md)"
+)
+
+
+class _ConfigMap(msgspec.Struct):
+    data: dict[str, str] = {}
+
+
+def _report_path(namespace: str) -> str:
+    return f"{Resource('v1', 'ConfigMap', 'configmaps', namespace).path}/{REPORT_NAME}"
+
+
+def logs_hint(namespace: str) -> str:
+    return f"'kubectl logs -n {namespace} deployment/enroller' says more"
+
+
+async def publish_report(api: Api, namespace: str, warning: HostWarning | None) -> None:
+    """Set or clear the enroller's warning. Raises ApiError."""
+    try:
+        if warning is None:
+            await api.call("DELETE", _report_path(namespace))
+        else:
+            head = {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": REPORT_NAME, "labels": LABELS}}
+            await api.apply(
+                _report_path(namespace),
+                head | {"data": {REPORT_ENTRY: msgspec.json.encode([warning]).decode()}},
+                MANAGER,
+            )
+    except ApiError as error:
+        if error.code != 404:  # there was nothing to clear
+            raise
+
+
+async def published_report(api: Api, namespace: str) -> list[HostWarning]:
+    """Return the enroller's warnings, if they can be read."""
+    with suppress(ApiError, msgspec.DecodeError):
+        found = nesting.decode(await api.call("GET", _report_path(namespace)), _ConfigMap)
+        return nesting.decode(found.data.get(REPORT_ENTRY, "").encode(), list[HostWarning])
+    return []

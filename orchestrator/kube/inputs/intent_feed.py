@@ -18,13 +18,11 @@ from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.api.resources import GROUPS, POOLS, Object
 from orchestrator.kube.api.workqueue import WorkItem
 from orchestrator.kube.inputs.endpoints import Endpoint
-from orchestrator.kube.inputs.missed_pods import MissedPods
 from orchestrator.kube.inputs.nodes import NodeLifecycle, addresses_beside
 from orchestrator.kube.inputs.pods import AGENT_NAMESPACE
-from orchestrator.kube.inputs.pool_index import PoolIndex
 from orchestrator.kube.inputs.pool_services import Cluster, ServiceTracker
-from orchestrator.kube.inputs.service_targets import Candidates, TargetSelector
-from orchestrator.kube.inputs.source import AcceptedNames, apply_usage, key_of, refuse_open_pools
+from orchestrator.kube.inputs.service_probes import Candidates, MissedPods, TargetSelector
+from orchestrator.kube.inputs.source import AcceptedNames, PoolIndex, apply_usage, key_of, refuse_open_pools
 from orchestrator.kube.inputs.vanished import ClosedAddresses, VanishedObjects, left_open_text
 from orchestrator.kube.services.outbound import NOT_ENABLED, PodView
 from orchestrator.kube.services.service import Served, Service

@@ -16,7 +16,7 @@ from fsm.records.service_probes import INTERVAL_S, MAX_INTERVAL_S
 from orchestrator.kube.api.informer import ObjectKey
 from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.inputs.endpoints import Endpoint
-from orchestrator.kube.inputs.service_targets import is_proxied
+from orchestrator.kube.inputs.service_probes import is_proxied
 from orchestrator.kube.services.claims import KeptPorts
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import PodView, assign_sources

@@ -23,7 +23,7 @@ from fsm.problems import WarningKind
 from fsm.records.host import HostWarning
 from orchestrator.kube.api.client import Api, ApiError
 from orchestrator.kube.api.resources import GROUPS, Json
-from orchestrator.kube.enrolment import chart_ranges, report, secrets
+from orchestrator.kube.enrolment import chart_ranges, secrets
 from orchestrator.kube.enrolment.enroller import TemporaryFailure
 from orchestrator.pki.extension import longer_ca
 from orchestrator.pki.keys import InvalidRequest, asks_for_backdating, build_csr, needs_renewal, new_key
@@ -83,14 +83,14 @@ class ClusterMember:
             self._changed.clear()
             try:
                 await self.refresh()
-                await report.publish(self._api, self._namespace, None)
+                await secrets.publish_report(self._api, self._namespace, None)
             except (ApiError, Denied, InvalidRequest, Unreachable) as error:
                 if str(error) != last_error:
                     unanswered = isinstance(error, Unreachable) or (isinstance(error, ApiError) and not error.code)
                     hint = {"hint": _DEFAULT_DENY_HINT} if unanswered else {}
                     self._log.error("cannot enrol with the server; retrying", error=(last_error := str(error)), **hint)
                 with suppress(ApiError):
-                    await report.publish(self._api, self._namespace, await self._warning(error))
+                    await secrets.publish_report(self._api, self._namespace, await self._warning(error))
                 await self._pause(backoff_s)
                 backoff_s = BACKOFF_S.after(backoff_s)
             else:
@@ -118,9 +118,9 @@ class ClusterMember:
         mounted, *_ = (await self._logins.read()).values()
         has_logins = secrets.LOGINS.is_intact(mounted.data)
         if not has_key:
-            effect = report.LOST_KEY
+            effect = secrets.LOST_KEY
             if isinstance(error, Denied):
-                fix = report.LOST_KEY_FIX
+                fix = secrets.LOST_KEY_FIX
         elif not has_logins:
             effect = f"the Secret {secrets.LOGINS.name} has no keys, so no orchestrator can start"
         elif self._clock.now() - self._refreshed_s >= LASTING_S:

@@ -1,19 +1,29 @@
-"""Chooses the few Services of each pool that edges probe. No I/O."""
+"""The cluster's part in the Service probe: which Services the edges probe, and what explains a probe that fails."""
 
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import islice
 from math import inf
+from zlib import crc32
+
+import msgspec
 
 from fsm.derived import changed_keys
+from fsm.health.cluster import UNEVEN_AFTER_S, uneven_pods
+from fsm.hold_down import HoldDown
+from fsm.keys import MachineId
 from fsm.overlap import aggregate, span
-from fsm.records import HealthCheck, PoolSpec
-from fsm.records.cluster import MAX_IN_USE, PoolServices
-from fsm.records.service_probes import INTERVAL_S, MAX_TARGETS, MAX_WATCHED, Doubt, ServiceTarget
-from orchestrator.kube.api.informer import ObjectKey
+from fsm.ports import Clock
+from fsm.records import HealthCheck, NodeReport, PoolSpec
+from fsm.records.cluster import MAX_IN_USE, ClusterReport, PodTarget, PoolServices
+from fsm.records.service_probes import INTERVAL_S, MAX_TARGETS, MAX_WATCHED, Doubt, Outcome, ServiceTarget
+from orchestrator.kube.api.client import Api
+from orchestrator.kube.api.informer import Informer, ObjectKey
+from orchestrator.kube.api.resources import BasicMetadata, Resource
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.service import Service
+from orchestrator.store.cache import StoreCache
 
 MAX_CANDIDATES = 64
 """The Services that are considered for each pool and address family, lowest addresses first."""
@@ -40,7 +50,10 @@ class Candidates:
 
 
 class TargetSelector:
-    """Keeps each pool's choice until one of its addresses is reported as `changed`."""
+    """Chooses the few Services of each pool that edges probe. No I/O.
+
+    Keeps each pool's choice until one of its addresses is reported as `changed`.
+    """
 
     def __init__(self) -> None:
         self.changed: set[str] = set()
@@ -186,3 +199,141 @@ _CILIUM_PLACEHOLDER = "192.192.192.192"
 def is_proxied(service: Service, endpoints: Sequence[Endpoint]) -> bool:
     """Return whether the Service is one that Cilium's proxy serves on every node."""
     return all(each.address == _CILIUM_PLACEHOLDER for each in endpoints) if endpoints else service.cilium_proxy
+
+
+NETWORK_POLICIES = Resource("networking.k8s.io/v1", "NetworkPolicy", "networkpolicies")
+
+
+class Policy(msgspec.Struct, frozen=True, gc=False):
+    """A NetworkPolicy, reduced to a hash of its version if it tells outside addresses apart, or else 0."""
+
+    metadata: BasicMetadata
+    checksum: int
+    version: int = 0
+    """The same hash, for any policy."""
+
+
+class _Block(msgspec.Struct, frozen=True):
+    cidr: str = "/0"
+    excluded: list[str] = msgspec.field(name="except", default=[])
+
+
+class _Peer(msgspec.Struct, rename="camel", frozen=True):
+    ip_block: _Block = _Block()
+
+
+class _Rule(msgspec.Struct, frozen=True):
+    peers: list[_Peer] = msgspec.field(name="from", default=[])
+
+
+class _Spec(msgspec.Struct, frozen=True):
+    ingress: list[_Rule] = []
+
+
+class _RawPolicy(msgspec.Struct, frozen=True):
+    metadata: BasicMetadata = BasicMetadata()
+    spec: _Spec = _Spec()
+
+
+def read_policy(data: bytes | msgspec.Raw) -> Policy:
+    """Parse a NetworkPolicy from the API server's JSON. Raises msgspec.MsgspecError."""
+    raw = msgspec.json.decode(data, type=_RawPolicy)
+    blocks = (peer.ip_block for rule in raw.spec.ingress for peer in rule.peers)
+    filters = any(block.excluded or not block.cidr.endswith("/0") for block in blocks)
+    version = crc32(f"{raw.metadata.uid} {raw.metadata.generation}".encode())
+    return Policy(raw.metadata, version if filters else 0, version)
+
+
+class SourcePolicies:
+    """An informer for NetworkPolicies. Those that admit clients by address may refuse an edge's Service probe.
+
+    `checksums` has one hash for each namespace with such policies. It is empty if they may not be listed.
+
+    The hash covers the namespace's other policies too, because one of those may be what admits the probe.
+    """
+
+    def __init__(self, api: Api, clock: Clock, changed: Callable[[str], None]) -> None:
+        self._changed = changed
+        self.checksums: dict[str, int] = {}
+        self.namespaces: dict[str, int] = {}
+        """The hash of each namespace that has any policy."""
+        self._filters: dict[str, int] = {}
+        self.informer = Informer(api, NETWORK_POLICIES, read_policy, clock, self._on_policy)
+
+    def _on_policy(self, old: Policy | None, new: Policy | None) -> None:
+        # After a restore of the cluster, the same generation can have another spec.
+        unchanged = old and new and (old.version, old.checksum) == (new.version, new.checksum)
+        if (policy := new or old) is None or unchanged:
+            return
+        namespace = policy.metadata.namespace
+        for each in filter(None, (old, new)):
+            _toggle(self.namespaces, namespace, each.version)
+            _toggle(self._filters, namespace, each.checksum)
+        self.checksums.pop(namespace, None)
+        if namespace in self._filters:
+            self.checksums[namespace] = self.namespaces.get(namespace, 1)
+        self._changed(namespace)
+
+
+def _toggle(hashes: dict[str, int], namespace: str, value: int) -> None:
+    if combined := hashes.pop(namespace, 0) ^ value:
+        hashes[namespace] = combined
+
+
+class MissedPods:
+    """Relates the pods that gateways miss to their Services, and to what the edges get from those. No I/O.
+
+    `endpoints` returns the endpoint addresses of each Service that uses a pool.
+    """
+
+    def __init__(self, cache: StoreCache, endpoints: Callable[[], Iterable[tuple[ObjectKey, set[str]]]]) -> None:
+        self._cache = cache
+        self._endpoints = endpoints
+        self._evaluated: object = None
+        self._uneven_since = HoldDown[str]()
+        self.services: dict[ObjectKey, list[PodTarget]] = {}
+        """The probed pods of each Service that has a missed one."""
+        self.uneven: set[str] = set()
+        """See `PodTarget.uneven`."""
+        self.cut_off: set[str] = set()
+        """The missed pods whose silence affects clients too."""
+
+    def update(self, now_s: float) -> None:
+        groups = self._cache.groups().values()
+        pods = {pod.address: pod for group in groups for pod in group.pods or () if not pod.is_node}
+        found = ((name, self._cache.reports.get(("node", name))) for group in groups for name in group.gateways)
+        reports = {name: each.cluster for name, each in found if isinstance(each, NodeReport) and each.cluster}
+        missed = {address for report in reports.values() for address in report.missed if address in pods}
+        if (pods, reports) != self._evaluated:
+            self._evaluated = pods, reports
+            self.services = {
+                key: [pods[address] for address in addresses & pods.keys()]
+                for key, addresses in (self._endpoints() if missed else ())
+                if addresses & missed
+            }
+            self._uneven_since.track(uneven_pods(self.services.values(), reports), now_s)
+        self.uneven = set(self._uneven_since.lasted(UNEVEN_AFTER_S, now_s))
+        # Once the pool has moved, the Service answers again. The stored mark keeps the pool from moving back.
+        self.cut_off = {address for address in missed if not pods[address].excused}
+        if self.cut_off != missed:
+            self.cut_off.update(self._of_silent_services(reports))
+
+    def _of_silent_services(self, reports: Mapping[str, ClusterReport]) -> Iterator[str]:
+        for gateway, service in self._silent_services():
+            if gateway in reports:
+                pods = self.services.get(service.partition("/")[::2], ())
+                yield from (pod.address for pod in pods if pod.address in reports[gateway].missed)
+
+    def _silent_services(self) -> Iterator[tuple[str, str]]:
+        """Yield (gateway, Service) where an edge gets no answer from the Service through the gateway."""
+        for name, spec in self._cache.specs_of("pool").items():
+            if spec.services is None or (group := self._cache.groups().get(spec.gateway_ref)) is None:
+                continue
+            edges = (edge.name for edge in group.edges)
+            for report in self._cache.edge_pool_reports(MachineId("pool", name), edges).values():
+                if report.owner is None or (result := report.service_probe) is None:
+                    continue
+                silent = [target for target in spec.services.watched if target.label in result.silent]
+                if result.outcome == Outcome.FAILING:
+                    silent += spec.services.targets
+                yield from ((report.owner, target.service) for target in silent)
