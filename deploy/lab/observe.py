@@ -21,7 +21,7 @@ from dataplane.probe.window import WINDOW
 from fsm.numbers import RouteTable, RulePriority
 from fsm.pool.events import PoolEvent
 from fsm.types import PROBE_SETTLED_AFTER
-from orchestrator.client.sources import MAX_CACHE_AGE_MS
+from orchestrator.client.status import MAX_CACHE_AGE_MS
 
 HISTORY = 60
 POD_RUN_FOLDER = "/dev/shm/run"  # noqa: S108

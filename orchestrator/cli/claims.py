@@ -12,7 +12,7 @@ from orchestrator.client.environment import with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 lazy from fsm.records.claims import CLAIMS_KIND, EXPIRING_KINDS, RELEASE_VERB, SERVING_KINDS, ClaimBucket, expires_ms
 lazy from orchestrator.client.requests import send_request
-lazy from orchestrator.client.sources import read_keys
+lazy from orchestrator.client.status import read_keys
 lazy from orchestrator.config.cli import CliConfig
 lazy from orchestrator.process.clock import iso
 lazy from orchestrator.status.records import Reader

@@ -1,7 +1,10 @@
-"""Parses durations and times on the command line."""
+"""Parses and checks durations and times on the command line."""
 
+import math
 import re
 from datetime import UTC, datetime, timedelta
+
+import typer
 
 from orchestrator.client.errors import BgplbError, ExitCode
 
@@ -31,3 +34,10 @@ def parse_since(text: str, argument: str, now_ms: int) -> str:
     except ValueError, OverflowError:
         rule = "a duration such as 12h or 7d, or a time such as 2026-03-01 or '2026-03-01 14:00'"
         raise BgplbError(ExitCode.BAD_INPUT, f"{argument} {text!r}: must be {rule}") from None
+
+
+def not_nan(seconds: float | None) -> float | None:
+    """The callback of an option in seconds. The parser takes 'nan', which passes every check of a range."""
+    if seconds is not None and math.isnan(seconds):
+        raise typer.BadParameter("nan is not a number of seconds.")
+    return seconds

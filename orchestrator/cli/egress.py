@@ -11,7 +11,7 @@ from orchestrator.cli.results import Result, answered, with_result
 from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 lazy from orchestrator.client.requests import submit
-lazy from orchestrator.client.sources import read_keys
+lazy from orchestrator.client.status import read_keys
 lazy from orchestrator.config.cli import CliConfig
 lazy from orchestrator.status.egress import dump_egress, node_prefixes
 lazy from orchestrator.status.history import format_time

@@ -22,7 +22,7 @@ lazy from orchestrator.cli import egress
 lazy from orchestrator.cli.servers import show_servers
 lazy from orchestrator.client.history import MAX_HISTORY, fetch_dump, pool_in_history
 lazy from orchestrator.client.pool_names import is_ports
-lazy from orchestrator.client.sources import require_readable
+lazy from orchestrator.client.status import require_readable
 lazy from orchestrator.status.egress_history import merged_history
 lazy from orchestrator.status.history import format_history, format_request, format_time, summaries
 lazy from orchestrator.status.outbound_text import outbound_lines

@@ -8,12 +8,19 @@ import typer
 
 from fsm.text import name_list
 from orchestrator.cli.completion import complete_gateways
-from orchestrator.cli.connections import Connections, ConnectionsOption, finish_drain
+from orchestrator.cli.durations import not_nan
 from orchestrator.cli.environment import ConfigOption, ReasonOption, command_group, environment
 from orchestrator.cli.expose.options import Group, Manifests
-from orchestrator.cli.preview import DryRun, Yes, preview_drain, warn_of_hosted
+from orchestrator.cli.moves import (
+    Connections,
+    ConnectionsOption,
+    DryRun,
+    Yes,
+    finish_drain,
+    preview_drain,
+    warn_of_hosted,
+)
 from orchestrator.cli.results import Result, answered, with_result
-from orchestrator.cli.seconds import not_nan
 from orchestrator.cli.setup_steps import as_root, reporting
 from orchestrator.client.errors import BgplbError, ExitCode
 lazy from orchestrator.client.interrupts import leaves_behind

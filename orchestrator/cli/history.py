@@ -22,8 +22,7 @@ lazy from fsm.types import FINISHING, PoolState
 lazy from orchestrator.cli.egress import show_history
 lazy from orchestrator.cli.fsm import read_policy
 lazy from orchestrator.client.history import MAX_HISTORY, fetch_dump, pool_in_history, whole_history
-lazy from orchestrator.client.sources import require_readable
-lazy from orchestrator.client.status import fetch_status
+lazy from orchestrator.client.status import fetch_status, require_readable
 lazy from orchestrator.config.problems import problems_of
 lazy from orchestrator.status import history_check
 lazy from orchestrator.status.clients import overload_stories

@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated, NoReturn
 
 import typer
 
+from orchestrator.cli.durations import not_nan
 from orchestrator.cli.enrolment import DEFAULT_GROUP, GroupOption, KubeconfigOption
 from orchestrator.cli.environment import command_group, environment
 from orchestrator.cli.imports import import_structlog_without_rich
-from orchestrator.cli.seconds import not_nan
 from orchestrator.client.errors import BgplbError, ExitCode
 
 if TYPE_CHECKING:

@@ -8,10 +8,9 @@ from typing import Annotated, Any
 import typer
 
 from orchestrator.cli.completion import complete_gateways, complete_pools
-from orchestrator.cli.connections import ConnectionsOption, move_pool
 from orchestrator.cli.environment import ConfigOption, ReasonOption, SocketOption, command_group, environment
+from orchestrator.cli.moves import ConnectionsOption, DryRun, Yes, move_pool, preview_move
 from orchestrator.cli.output import Format, print_structured, table
-from orchestrator.cli.preview import DryRun, Yes, preview_move
 from orchestrator.cli.results import Result, answered, with_result
 from orchestrator.client.environment import Environment, query_daemon
 from orchestrator.client.errors import BgplbError, ExitCode

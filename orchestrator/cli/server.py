@@ -8,16 +8,16 @@ lazy import uuid
 import typer
 
 from orchestrator.cli.completion import complete_servers
+from orchestrator.cli.durations import not_nan
 from orchestrator.cli.environment import ConfigOption, ReasonOption, command_group, environment
 from orchestrator.cli.output import Format, FormatOption, print_structured, table
 from orchestrator.cli.results import Result, answered, with_result
-from orchestrator.cli.seconds import not_nan
 from orchestrator.cli.setup_steps import as_root
 from orchestrator.client.errors import BgplbError, ExitCode
 lazy from orchestrator.client.interrupts import leaves_behind
 lazy from orchestrator.client.requests import submit
 lazy from orchestrator.client.server_drain import await_drained
-lazy from orchestrator.client.sources import ask_local_orchestrator
+lazy from orchestrator.client.status import ask_local_orchestrator
 lazy from orchestrator.site.join.protocol import NAME_RULE, is_name
 lazy from orchestrator.site.setup.host import require_server
 

@@ -9,7 +9,7 @@ from orchestrator.client.environment import Environment, with_store
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.interrupts import leaves_behind
 from orchestrator.client.requests import LEASE_TTL_S, POLL_S, RESPONSE_TIMEOUT_S, require_known, submit
-from orchestrator.client.sources import read_keys
+from orchestrator.client.status import read_keys
 from orchestrator.config.cli import CliConfig
 from orchestrator.status.records import Reader
 from orchestrator.store.port import Store

@@ -8,8 +8,7 @@ from fsm.shards import pool_name, selects
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.pool_names import KnownPool, resolve_pool
-from orchestrator.client.sources import fetch_document, read_keys
-from orchestrator.client.status import fetch_status
+from orchestrator.client.status import fetch_document, fetch_status, read_keys
 
 if TYPE_CHECKING:
     from orchestrator.config.cli import CliConfig

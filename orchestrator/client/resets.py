@@ -6,8 +6,7 @@ from pathlib import Path
 from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.machine import Identity
 from orchestrator.client.environment import Environment, with_store
-from orchestrator.client.sources import read_keys
-from orchestrator.client.status import fetch_status
+from orchestrator.client.status import fetch_status, read_keys
 from orchestrator.config.cli import CliConfig
 from orchestrator.status.records import Reader
 from orchestrator.status.resets import Site

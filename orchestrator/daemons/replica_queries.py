@@ -16,7 +16,7 @@ from orchestrator.leader.metrics import ReplicaSnapshot, replica_metrics, report
 from orchestrator.process.admin import requested_history
 from orchestrator.process.admin_client import CommandRefused
 from orchestrator.status import fsm_dump, view
-from orchestrator.status.confirmation import confirmed_gateways
+from orchestrator.status.availability import confirmed_gateways
 from orchestrator.status.document import EtcdStatus, RawStatus, Status
 from orchestrator.status.egress import inner_addresses, policy_states
 from orchestrator.status.page import HistoryCache, encode_status

@@ -11,10 +11,10 @@ from fsm.records.address_lists import ADDRESS_BITS, MAX_LISTS, ListRef, Ranges
 from fsm.records.forwarding import MAX_ALLOWED, MAX_CLIENT_LIMIT
 from orchestrator.config.problems import quoted
 from orchestrator.manifests.address_lists import ByName, StoredList, is_from_file
+from orchestrator.manifests.addresses import has_padded_group, tidy
 from orchestrator.manifests.exposures import ANYONE, parse_allow_list
 from orchestrator.manifests.forwarding import ClientLimit, PortMappingSpec
 from orchestrator.manifests.list_files import ListFile, parse_file, parse_ranges, prefixes, read_list
-from orchestrator.manifests.spelling import has_padded_group, tidy
 
 NONE = "none"
 INHERIT = "inherit"

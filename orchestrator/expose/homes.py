@@ -20,9 +20,9 @@ from orchestrator.client.errors import BgplbError
 from orchestrator.config.cli import CliConfig
 from orchestrator.config.problems import quoted
 from orchestrator.expose.host_routes import host_routes
+from orchestrator.manifests.addresses import tidy
 from orchestrator.manifests.exposures import ANYONE
 from orchestrator.manifests.manifests import EIPPool
-from orchestrator.manifests.spelling import tidy
 from orchestrator.store.port import Store
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND, Keys
 from orchestrator.store.schema.records import RecordError, decode

@@ -16,12 +16,12 @@ from orchestrator.config.sections import NAME_RULE
 from orchestrator.expose import client_options
 from orchestrator.expose.client_options import NONE, ClientOptions, ListFiles
 from orchestrator.manifests import exposures, forwarding
+from orchestrator.manifests.addresses import typed_range
 from orchestrator.manifests.exposures import Ports
 from orchestrator.manifests.fields import Manifest, Name
 from orchestrator.manifests.forwarding import REQUEST_RULE, Backup
 from orchestrator.manifests.outbound import host_prefix
 from orchestrator.manifests.pools import HOST_RULE, LABEL_RULE, PATH_RULE, HttpHost, HttpPath, PoolLabel
-from orchestrator.manifests.spelling import typed_range
 
 _WITH_PORT = re.compile(r"(\[[^]]+\]|[^:]+):[0-9].*")
 

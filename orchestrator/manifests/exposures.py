@@ -16,9 +16,9 @@ from fsm.records import PoolSpec
 from fsm.records.backends import is_name
 from fsm.records.forwarding import PortMapping, format_ports, to_each_target
 from orchestrator.config.problems import quoted
+from orchestrator.manifests.addresses import has_padded_group, tidy
 from orchestrator.manifests.forwarding import client_prefix, parse_host, unicast
 from orchestrator.manifests.loader import Intent
-from orchestrator.manifests.spelling import has_padded_group, tidy
 
 SPARE_RANGES = {4: ("10.179.0.0/16", "172.25.79.0/24", "198.19.79.0/24"), 6: ("fd62:6770:79::/112",)}
 """Used in this order where a site's own networks cover `POOL_RANGES`."""

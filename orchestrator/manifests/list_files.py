@@ -18,7 +18,7 @@ from dataplane.range_text import RANGE_RULE, parse_range
 from fsm.records.address_lists import MAX_PACKED_BYTES, MAX_RANGES, Range, Ranges
 from fsm.text import MAX_NAMES, name_list, printable
 from orchestrator.config.yaml_text import decode
-from orchestrator.manifests.spelling import listed_range, typed_ranges
+from orchestrator.manifests.addresses import listed_range, typed_ranges
 
 MAX_FILE_BYTES = 8 << 20
 IF_COMPLETE = "if it is complete, add the last line '# EOF'"

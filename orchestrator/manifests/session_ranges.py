@@ -17,10 +17,9 @@ from fsm.records import EdgeGatewaySpec, PoolSpec
 from fsm.records.lans import Lan
 from fsm.text import name_list
 from orchestrator.config.problems import Problem, quoted
-from orchestrator.manifests.addresses import ENTRY, prefixes_of
+from orchestrator.manifests.addresses import ENTRY, prefixes_of, typed_range
 from orchestrator.manifests.fields import cel_text
 from orchestrator.manifests.forwarding import unicast
-from orchestrator.manifests.spelling import typed_range
 lazy from fsm.pool.homes import find_lan, lan_hosts
 lazy from fsm.records import PoolRecord
 

@@ -23,7 +23,7 @@ from fsm.health.standby import absent_on, expected_on, lost_on
 from fsm.pool.desired import NODE
 from fsm.pool.placement import carriers_of, placement_of
 from fsm.pool.split import EDGES_SPLIT, split_conditions
-from fsm.records import EdgeGatewaySpec, PoolRecord, PoolSpec
+from fsm.records import EdgeGatewaySpec, EdgeReport, GatewayObservation, PoolRecord, PoolSpec
 from fsm.records.reports import PLAIN
 from fsm.types import (
     BACKEND_CONDITIONS,
@@ -166,3 +166,32 @@ class Availability:
             snapshot = filter_snapshot(self._snapshot, required)
             self._views[group.name, required] = {name: assess_gateway(name, group, snapshot) for name in group.gateways}
         return self._views[group.name, required]
+
+
+def confirmed_gateways(cache: StoreCache, now_s: float) -> set[str]:
+    """Return the gateways that answer the probes of a reporting edge or, if no edge reports, report themselves.
+
+    A record is the leader's last decision. It says "served" until there is evidence of a failure, even if nobody
+    reports.
+    """
+
+    def is_reporting(role: str, name: str) -> bool:
+        is_fresh = cache.liveness(role, name, now_s).heartbeat is Heartbeat.FRESH
+        return is_fresh and not cache.has_outdated_reports(role, name)
+
+    confirmed: set[str] = set()
+    for group in cache.groups().values():
+        reports = (cache.reports.get(("edge", edge.name)) for edge in group.edges if is_reporting("edge", edge.name))
+        observations = [report.gateways for report in reports if isinstance(report, EdgeReport)]
+        for name in group.gateways:
+            if any(_answers(each.get(name)) for each in observations) if observations else is_reporting("node", name):
+                confirmed.add(name)
+    return confirmed
+
+
+def _answers(observation: GatewayObservation | None) -> bool:
+    """Whether probes of any address family get replies. The loss of one family is a condition of its pools."""
+    if observation is None:
+        return False
+    replies = observation.lossy or observation.probe in (Probe.PASSING, Probe.DOUBTFUL)
+    return replies or _answers(observation.ipv4) or _answers(observation.ipv6)

@@ -1,12 +1,15 @@
-"""Serialises gateways, edges, servers and their daemons for `bgplb status`. No I/O."""
+"""Serialises gateways, edges, servers and their daemons for `bgplb status`, with their LANs and duplicates. No I/O."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from msgspec import json, to_builtins
 
 from fsm.health.causes import Shutdown
 from fsm.health.edges import dead_edges
 from fsm.health.gateway import GatewayView, HealthSnapshot, assess_gateway, mark_flapping
+from fsm.keys import DesiredKey
+from fsm.lans.learning import undecided_reason
+from fsm.problems import WarningKind
 from fsm.records import (
     AgentRecord,
     EdgeGatewaySpec,
@@ -14,6 +17,9 @@ from fsm.records import (
     NodeReport,
     PoolRecord,
 )
+from fsm.records.host import HostWarning
+from fsm.records.reports import DuplicateReport
+from fsm.text import name_list
 from orchestrator.process.clock import iso
 from orchestrator.status.availability import Availability
 from orchestrator.status.document import (
@@ -22,11 +28,16 @@ from orchestrator.status.document import (
     FaultStatus,
     GatewayStatus,
     OrchestratorStatus,
+    RawStatus,
     ServerStatus,
 )
+from orchestrator.status.records import Reader
 from orchestrator.status.servers import server_status
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.certificate_dates import RENEWS
+from orchestrator.store.schema.admission import admit_as
+from orchestrator.store.schema.records import RecordError
+from orchestrator.store.session.duplicates import report_key
 from orchestrator.store.session.election import ROLE
 
 
@@ -135,3 +146,60 @@ def daemon_status(agent: AgentRecord, cache: StoreCache, now_s: float) -> Daemon
     if agent.refuses:
         result["refuses"] = agent.refuses
     return result
+
+
+def duplicate_problems(reader: Reader, agents: Iterable[tuple[str, str]]) -> Iterator[str]:
+    """Yield a message for each of `agents` (role, name) under whose name a second host is waiting."""
+    for role, name in sorted(agents):
+        if (kv := reader.items.get(report_key(reader.keys, role, name))) is None:
+            continue
+        try:
+            copy = admit_as(DuplicateReport, kv.key, kv.value)
+        except RecordError as error:
+            yield str(error)
+            continue
+        yield (
+            f"{'gateway' if role == 'node' else role} {name} has a duplicate, as after cloning a disk: "
+            f"the host {copy.hostname} at {copy.address or 'an unknown address'} has the same identity "
+            "and is kept out; run 'bgplb reset' there, and set it up under another name"
+        )
+
+
+def add_lans(status: RawStatus, cache: StoreCache) -> None:
+    """Add `lans`, and each gateway's `lan` if its EdgeGateway has several."""
+    groups = cache.groups()
+    for name, group in sorted(groups.items()):
+        for lan in group.lans:
+            status.setdefault("lans", []).append(
+                {
+                    "name": lan.name,
+                    "group": name,
+                    "gateways": sorted(lan.gateways),
+                    "networks": list(lan.networks),
+                    "declared": lan.name in group.declared_lans,
+                }
+            )
+    for gateway in status["gateways"]:
+        group = groups[gateway["group"] or ""]
+        if group.apart_from(gateway["name"]) and (own := group.lan_of(gateway["name"])):
+            gateway["lan"] = own.name
+
+
+def lan_warnings(cache: StoreCache) -> Iterator[tuple[str, list[HostWarning]]]:
+    """Yield a warning for each running gateway whose LAN will stay unknown until something changes."""
+    for group in cache.groups().values():
+        for name in group.gateways:
+            report = cache.reports.get(("node", name))
+            config = cache.tunnel_configs.get(DesiredKey("node", name, "group", group.name))
+            evidence = report.lan if isinstance(report, NodeReport) else None
+            if config is not None and (reason := undecided_reason(group, name, evidence, config.lan_survey)):
+                yield name, [WarningKind.LAN_UNDECIDED.report(reason=reason)]
+
+
+def unknown_gateway_notes(cache: StoreCache) -> Iterator[str]:
+    """Yield a note for names that are of no gateway. A misspelt one has no effect, but it may also be yet to join."""
+    for group in cache.groups().values():
+        declared = {name for names in group.declared_lans.values() for name in names}
+        for field, names in (("backupGateways", set(group.backups)), ("lans", declared)):
+            if unknown := names.difference(group.gateways):
+                yield f"EdgeGateway {group.name}: {field} names {name_list(unknown)}, which is not among its gateways"

@@ -20,19 +20,21 @@ from orchestrator.status.document import (
     SCHEMA,
     RawStatus,
 )
-from orchestrator.status.duplicates import duplicate_problems
 from orchestrator.status.egress import egress_notes, summary, unchecked_nodes
 from orchestrator.status.exposure_warnings import hidden_client_warnings, open_pool_warnings, second_port_warnings
 from orchestrator.status.finishing import counted_remainders
 from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.hosts import (
+    add_lans,
     daemon_status,
+    duplicate_problems,
     edge_status,
     gateway_statuses,
+    lan_warnings,
     orchestrator_statuses,
     server_statuses,
+    unknown_gateway_notes,
 )
-from orchestrator.status.lans import add_lans, lan_warnings, unknown_gateway_notes
 from orchestrator.status.mtu import too_big_notes
 from orchestrator.status.mute import acknowledgements, mute_notes
 from orchestrator.status.pools import pool_status, unreadable_pools

@@ -7,8 +7,9 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from math import exp, lgamma, log
 from pathlib import Path
-from statistics import median
+from statistics import median, median_low
 from xml.etree import ElementTree
 
 from dataplane.host.namespace import in_namespace
@@ -20,10 +21,79 @@ from orchestrator.client.requests import send_request
 from orchestrator.client.status import fetch_status, wait_for_pool
 from orchestrator.status.document import PoolStatus
 from orchestrator.status.shards import by_shard
-from orchestrator.verify import loss, tcp_connect
+from orchestrator.verify import tcp_connect
 from orchestrator.verify.application import Reply, Result
 from orchestrator.verify.picture import Chart, Point, draw
 from orchestrator.verify.readiness import find_obstacle
+
+SIGNIFICANCE = 0.001
+"""A move is blamed if background loss explains its loss with less than this probability. Loss comes in bursts."""
+BROKEN_PATH_LOSS = 0.1
+"""The share of lost connections from which a sample shows a fault, and no longer background loss."""
+RECOVERY_SUCCESSES = 5
+"""Successful connections in a row that end an outage on a lossy path."""
+
+
+def count_lost(points: Sequence[Point]) -> int:
+    """Return how many of the connection attempts failed."""
+    return sum(point.rtt_ms is None for point in points)
+
+
+def longest_delay_ms(points: Sequence[Point]) -> float:
+    """Return how much longer than usual the slowest connection took. A SYN that the edge delivers again is not lost."""
+    times_ms = [point.rtt_ms for point in points if point.rtt_ms is not None]
+    return max(times_ms) - median_low(times_ms) if times_ms else 0.0
+
+
+@dataclass
+class BackgroundLoss:
+    """Connection attempts made while no move was in progress."""
+
+    points: list[Point] = field(default_factory=list)
+
+    @property
+    def lost(self) -> int:
+        """How many of them failed."""
+        return count_lost(self.points)
+
+    def __str__(self) -> str:
+        return f"{self.lost} of {len(self.points)} connections lost without a move"
+
+    def extend(self, points: Sequence[Point]) -> None:
+        """Add a sample taken after a move, unless it shows that the move left the path broken."""
+        if count_lost(points) < BROKEN_PATH_LOSS * len(points):
+            self.points += points
+
+    def explains(self, points: Sequence[Point]) -> bool:
+        """Return whether the loss in `points` is no more than the background would cause."""
+        count = count_lost(points)
+        if not count or not self.lost:
+            return not count
+        share = len(points) / (len(points) + len(self.points))
+        return _binomial_tail(count, count + self.lost, share) >= SIGNIFICANCE
+
+
+def _binomial_tail(minimum: int, trials: int, probability: float) -> float:
+    """Return the probability of at least `minimum` successes."""
+
+    def mass(k: int) -> float:
+        ways = lgamma(trials + 1) - lgamma(k + 1) - lgamma(trials - k + 1)
+        return exp(ways + k * log(probability) + (trials - k) * log(1 - probability))
+
+    return sum(map(mass, range(minimum, trials + 1)))
+
+
+def longest_outage(points: Sequence[Point]) -> Sequence[Point]:
+    """Return the longest stretch of failed attempts, up to and including the first success after it."""
+    stretches: list[list[int]] = []
+    for index in (index for index, point in enumerate(points) if point.rtt_ms is None):
+        if stretches and index - stretches[-1][1] <= RECOVERY_SUCCESSES:
+            stretches[-1][1] = index
+        else:
+            stretches.append([index, index])
+    first, last = max(stretches, key=lambda each: each[1] - each[0], default=(0, 0))
+    return points[first : last + 2]
+
 
 CONNECT_INTERVAL_MS = 10
 ALONE = True
@@ -112,7 +182,7 @@ class Drill:
     """Asks the application for an answer. It is called once for each gateway, since servers count connections."""
     gaps: list[str] = field(default_factory=list)
     """What the test could not prove."""
-    background: loss.BackgroundLoss = field(default_factory=loss.BackgroundLoss)
+    background: BackgroundLoss = field(default_factory=BackgroundLoss)
     replies_via_session_address: bool = False
 
     def record_step(self, name: str, text: str, ok: bool = True) -> None:
@@ -133,7 +203,7 @@ class Drill:
         original, standby = str(before["owner"]), str(before["standby"])
         if blocker := find_obstacle(before, []):
             raise BgplbError(ExitCode.REFUSED, f"pool {self.pool} {blocker.text}: test not started; see 'bgplb status'")
-        self.background = loss.BackgroundLoss(self._sample(BASELINE_S))
+        self.background = BackgroundLoss(self._sample(BASELINE_S))
         answered = [point.rtt_ms for point in self.background.points if point.rtt_ms is not None]
         if self.attempts.log_file is not None and not answered:
             hint = ALLOW_LIST_HINT if self.attempts.restricted else "see 'bgplb doctor --all'"
@@ -212,9 +282,9 @@ class Drill:
         self.wait(lambda pool: is_settled(pool) and pool["owner"] == to, f"the move to {to}")
         self.pause()
         points = self.attempts.points(started_s)
-        lost = loss.lost(points)
+        lost = count_lost(points)
         summary = f"{lost} of {len(points)} connections lost" if points else "loss not measured (no --connect)"
-        brief = 0 < lost == loss.lost(loss.longest_outage(points)) <= HANDOVER_MS / CONNECT_INTERVAL_MS
+        brief = 0 < lost == count_lost(longest_outage(points)) <= HANDOVER_MS / CONNECT_INTERVAL_MS
         if brief and self.replies_via_session_address:
             self.record_step("planned", f"{owner} -> {to}: {summary} while the session address moved; clients retry")
             return
@@ -254,8 +324,8 @@ class Drill:
         points, move = self.attempts.points(started_s), self.fetch_pool()["last_move"] or {}
         if outage_ms(points) > MAX_OUTAGE_MS and not self.background.lost:
             self.background.extend(self._sample(SECOND_BASELINE_S))
-        lost_ms = outage_ms(loss.longest_outage(points) if self.background.lost else points)
-        lost_ms = max(lost_ms, loss.longest_delay_ms(points))
+        lost_ms = outage_ms(longest_outage(points) if self.background.lost else points)
+        lost_ms = max(lost_ms, longest_delay_ms(points))
         observed = f"clients waited {lost_ms:.0f} ms" if points else "loss not measured (no --connect)"
         measured = f"; the edge measured {move['outage_estimate_ms']:.0f} ms" if "outage_estimate_ms" in move else ""
         text = f"{owner} -> {pool['owner']}: {observed}{measured}"

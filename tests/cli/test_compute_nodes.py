@@ -13,7 +13,7 @@ from orchestrator.config.egress import Egress
 from orchestrator.daemons.agent_socket import _compute_node
 from orchestrator.site.join.protocol import Denied, Token
 from orchestrator.site.join.records import Records
-from orchestrator.site.setup.fabric import derive
+from orchestrator.site.setup.gateway import derive_egress
 from orchestrator.status.verdict import verdict
 from orchestrator.store.schema.records import encode
 
@@ -48,8 +48,8 @@ def test_an_earlier_release_cannot_take_a_compute_token_for_a_gateways():
 
 
 def test_interface_mtu_and_a_gateways_address_default_to_those_towards_the_router():
-    node = derive(None, GIVEN, NETWORKS, MTUS, compute=True)
-    gateway = derive(None, GIVEN | {"router_asn": 64520}, NETWORKS, MTUS, compute=False)
+    node = derive_egress(None, GIVEN, NETWORKS, MTUS, compute=True)
+    gateway = derive_egress(None, GIVEN | {"router_asn": 64520}, NETWORKS, MTUS, compute=False)
     assert (node.interface, node.mtu, node.address) == ("eth1", 1600, None)
     assert (gateway.interface, gateway.mtu, gateway.address) == ("eth1", 1600, "2001:db8:f0::a")
 
@@ -58,10 +58,10 @@ def test_a_later_join_keeps_the_other_fields_and_follows_a_new_router():
     tenants = [{"vpc": "vpc-1", "name": "lan", "interface": "tenant1", "vrf": "vrf1", "table": 1001}]
     before = Egress.model_validate(GIVEN | {"interface": "eth1", "mtu": 1540, "tenants": tenants})
     locator = "2001:db8:500b::/48"
-    assert derive(before, {"locator": locator}, NETWORKS, MTUS, compute=True) == before.model_copy(
+    assert derive_egress(before, {"locator": locator}, NETWORKS, MTUS, compute=True) == before.model_copy(
         update={"locator": locator}
     )
-    moved = derive(before, {"router": "2001:db8:f1::1"}, NETWORKS, MTUS, compute=True)
+    moved = derive_egress(before, {"router": "2001:db8:f1::1"}, NETWORKS, MTUS, compute=True)
     assert (moved.interface, moved.mtu, moved.tenants) == ("eth2", 9000, before.tenants)
 
 
@@ -84,7 +84,7 @@ def test_a_later_join_keeps_the_other_fields_and_follows_a_new_router():
 )
 def test_a_bad_fabric_option_gets_one_error_that_names_it(given, compute, message):
     with pytest.raises(BgplbError) as raised:
-        derive(None, given, NETWORKS, MTUS, compute=compute)
+        derive_egress(None, given, NETWORKS, MTUS, compute=compute)
     (line,) = str(raised.value).splitlines()
     assert message in line
     assert raised.value.code == ExitCode.BAD_INPUT

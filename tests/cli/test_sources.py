@@ -22,7 +22,7 @@ from fsm.records import (
     Precondition,
 )
 from fsm.types import PROBE_UNFIT_AFTER
-from orchestrator.client import sources
+from orchestrator.client import status as client_status
 from orchestrator.monitor import local_status
 from orchestrator.process.admin import Command
 from orchestrator.status import view
@@ -215,7 +215,7 @@ def test_status_queries_etcd_when_the_local_socket_misbehaves(
     bgplb: Run, cli_site: FakeSite, answer: Callable[[socket.socket], object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The socket sends the same reply to every query, including the one for etcd's members."""
-    monkeypatch.setattr(sources, "LOCAL_TIMEOUT_S", 0.5)
+    monkeypatch.setattr(client_status, "LOCAL_TIMEOUT_S", 0.5)
     (cli_site.folder / "orchestrator.yaml").write_text("name: orch-1\netcd: {endpoints: ['http://127.0.0.1:1']}\n")
 
     heard_out = []

@@ -14,7 +14,7 @@ import typer
 from orchestrator.cli import main
 from orchestrator.cli.verify.command import default_pools
 from orchestrator.client.errors import BgplbError
-from orchestrator.verify import clients, datapath, echo_client, tcp_connect
+from orchestrator.verify import datapath, echo_client, failover, tcp_connect
 from orchestrator.verify.drill import Step, is_settled, junit, outage_ms
 from orchestrator.verify.picture import Point
 
@@ -132,7 +132,7 @@ def test_verify_failover_defaults_to_exposed_services_or_the_only_pool():
     ],
 )
 def test_verify_client_targets_the_public_address_and_port_of_an_exposed_tcp_service(forward, mapping, service):
-    assert clients.exposed_service({"forwards": [FORWARD | forward], "port_mappings": [MAPPING | mapping]}) == service
+    assert failover.exposed_service({"forwards": [FORWARD | forward], "port_mappings": [MAPPING | mapping]}) == service
 
 
 @pytest.mark.parametrize(
@@ -148,7 +148,7 @@ def test_verify_client_targets_the_public_address_and_port_of_an_exposed_tcp_ser
 )
 def test_verify_knows_which_services_have_an_allow_list(mapping, service, restricted):
     pool = {"port_mappings": [MAPPING, MAPPING | mapping | {"sources": ["198.51.100.0/24"]}]}
-    assert clients.is_restricted(pool, service) is restricted
+    assert failover.is_restricted(pool, service) is restricted
 
 
 def test_echo_requests_overlap_on_a_slow_path_and_stop_at_a_dead_service() -> None:

@@ -15,7 +15,7 @@ import pytest
 from dataplane.probe.application import Speaks
 from orchestrator.cli.verify import command
 from orchestrator.client.errors import BgplbError
-from orchestrator.verify import application, clients, drill, loss
+from orchestrator.verify import application, drill, failover
 from orchestrator.verify.application import Reply, Result
 from orchestrator.verify.drill import open_connection
 from orchestrator.verify.picture import Point
@@ -335,7 +335,7 @@ def test_application_probe_runs_the_pools_http_health_check_against_the_public_a
         check = {"address": UDP["address"], "port": port, "path": path, "of_a_later_version": 1}
         found = pool(forwards=[forward], health_check_spec=check)
         assert (
-            clients.application_probe(found, drill.ConnectAttempts(None, (address, port)), Protocol.AUTO)().result
+            failover.application_probe(found, drill.ConnectAttempts(None, (address, port)), Protocol.AUTO)().result
             is result
         )
 
@@ -348,10 +348,10 @@ def test_application_protocol_is_guessed_from_the_ports(port, target, protocol):
     found = pool(forwards=[UDP | {"protocol": "tcp", "port": port, "end_port": port, "to_port": target}])
     assert (
         protocol
-        in clients.application_probe(found, drill.ConnectAttempts(None, ("192.0.2.1", port)), Protocol.AUTO).args
+        in failover.application_probe(found, drill.ConnectAttempts(None, ("192.0.2.1", port)), Protocol.AUTO).args
     )
 
 
 def test_a_delivered_syn_counts_with_its_delay_beyond_the_usual_round_trip():
     points = [Point(0, 40), Point(10, 240), Point(20, None), Point(30, 41), Point(40, 40)]
-    assert (loss.longest_delay_ms(points), loss.longest_delay_ms([Point(0, None)])) == (200, 0)
+    assert (drill.longest_delay_ms(points), drill.longest_delay_ms([Point(0, None)])) == (200, 0)

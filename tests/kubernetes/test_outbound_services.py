@@ -13,7 +13,7 @@ from orchestrator.kube.inputs.pool_services import Cluster
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import PodView, worker_status
 from orchestrator.kube.services.service import OUTBOUND_ANNOTATION, read_service
-from orchestrator.verify.clients import has_source_ranges
+from orchestrator.verify.failover import has_source_ranges
 from tests.kubernetes.test_pool_services import WEB, Leader
 
 OPEN = replace(WEB, session_addresses=("10.10.0.200",), outbound=Outbound(services=True))

@@ -7,7 +7,7 @@ import pytest
 
 from fsm.records import EdgeReport, GatewayObservation
 from orchestrator.status import view
-from orchestrator.status.confirmation import confirmed_gateways
+from orchestrator.status.availability import confirmed_gateways
 from orchestrator.status.verdict import displayed_states, verdict
 from orchestrator.store.port import Change
 from orchestrator.store.session.renewals import Renewals

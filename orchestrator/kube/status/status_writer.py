@@ -23,7 +23,7 @@ from orchestrator.kube.status.connections import gateway_limits
 from orchestrator.kube.status.pools import RESERVED_SUFFIX
 from orchestrator.kube.views import POLL_INTERVAL_S, Informers, LeaderHandle
 from orchestrator.process.clock import iso
-from orchestrator.status.confirmation import confirmed_gateways
+from orchestrator.status.availability import confirmed_gateways
 from orchestrator.tasks.main_loops import main_loop
 
 GATEWAY_INTERVAL_S = 1.0

@@ -11,8 +11,7 @@ import msgspec
 from dataplane import nesting
 from orchestrator.client.environment import query_daemon
 from orchestrator.client.errors import BgplbError, ExitCode
-from orchestrator.client.sources import read_keys
-from orchestrator.client.status import fetch_status
+from orchestrator.client.status import fetch_status, read_keys
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.upgrade.baseline import Baseline
 from orchestrator.site.upgrade.old_daemons import Daemon, DaemonTooOld, refuse_old

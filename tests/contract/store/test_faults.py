@@ -11,8 +11,7 @@ import pytest
 
 from orchestrator.process.clock import BootClock
 from orchestrator.store.connect import has_changed_since
-from orchestrator.store.etcd.client import EtcdStore
-from orchestrator.store.etcd.keepalive import EtcdKeepalive
+from orchestrator.store.etcd.client import EtcdKeepalive, EtcdStore
 from orchestrator.store.etcd.login import Credentials
 from orchestrator.store.etcd.members import MemberPool
 from orchestrator.store.port import Change, CreatedAt, Indeterminate, Put, Refused, StoreChanged, Unavailable
