@@ -3,6 +3,7 @@
 import asyncio
 from base64 import b64encode
 from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextvars import ContextVar
 from dataclasses import dataclass, field, replace
 from hashlib import sha256
 from pathlib import Path
@@ -34,6 +35,7 @@ Event = tuple[str, Any]
 
 
 EDGES = (EdgeSpec("edge-1", "203.0.113.1", 64512), EdgeSpec("edge-2", "203.0.113.17", 64514))
+ASKING = ContextVar("the gateway whose check is running")
 
 
 def group(edges: tuple[EdgeSpec, ...] = EDGES[:1], **fields: Any) -> EdgeGatewaySpec:

@@ -22,9 +22,9 @@ from orchestrator.gateway.client_evidence import ClientEvidence, Unanswered
 from orchestrator.gateway.service_checks import CheckContext, ForwardCheck, ServiceChecks
 from orchestrator.gateway.state import NodeState
 from orchestrator.migrations.untried_primaries import with_untried_primaries
-from tests.agents.test_check_evidence import ASKING
+from tests.agents.fakes import ASKING
 from tests.contract.store.clocks import VirtualClock
-from tests.fsm.test_availability import SPEC, gateway
+from tests.fsm.exposed_ports import SPEC, gateway
 
 HUNG, CLOSED, DROPPED, ENDED = None, Answer(Reaction.CLOSED), Answer(Reaction.DROPPED), Answer(Reaction.ENDED)
 GREETING = Answer(Reaction.ANSWERED, Speaks.OTHER, "SSH-2.0-x")

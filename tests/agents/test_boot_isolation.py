@@ -11,7 +11,7 @@ from orchestrator.daemons import isolation
 from orchestrator.daemons.agents import EGRESS_STATE
 from orchestrator.egress.state import LAST_RESORT_METRIC, EgressState
 from orchestrator.process import state_file
-from tests.config.test_egress import FABRIC, HEAD, LAN
+from tests.config.egress_texts import FABRIC, HEAD, LAN
 
 TENANTS = [LAN, LAN | {"name": "dmz", "interface": "tenant2", "vrf": "vrf2", "table": 1002}]
 

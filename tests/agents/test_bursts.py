@@ -8,8 +8,8 @@ import pytest
 from orchestrator.agent import bursts, store_session
 from orchestrator.store.port import Change
 from orchestrator.store.schema.keys import Keys
+from tests.agents.edge_pools import POOLS, commands_for, serving_pools, wait_until_owned
 from tests.agents.edge_world import EdgeWorld
-from tests.agents.test_edge_many import POOLS, commands_for, serving_pools, wait_until_owned
 from tests.contract.store.clocks import VirtualClock
 from tests.contract.store.fake import FakeEtcd
 

@@ -1,7 +1,6 @@
 """Checks that back off, and clients that outrank them, on virtual time. For packets, see test_client_evidence.py."""
 
 from contextlib import asynccontextmanager
-from contextvars import ContextVar
 from dataclasses import replace
 from itertools import product
 from unittest.mock import AsyncMock, Mock
@@ -20,15 +19,15 @@ from orchestrator.gateway import return_routes, service_checks
 from orchestrator.gateway.client_evidence import ClientErrors, ClientEvidence, Unanswered
 from orchestrator.gateway.service_checks import CheckContext, ForwardCheck, RateLimits, ServiceChecks
 from orchestrator.gateway.state import NodeState
+from tests.agents.fakes import ASKING
 from tests.contract.store.clocks import VirtualClock
-from tests.fsm.test_availability import SPEC, gateway
+from tests.fsm.exposed_ports import SPEC, gateway
 from tests.shares import first_in_check
 
 SSH = Forward("10.79.0.1", "tcp", 22, 22, "192.168.1.20", 22)
 GET = HealthCheck(SSH.address, 22, "/")
 PASSED = CheckResult("")
 RESET, REJECTED, DROPPED = (CheckResult(x.name, reach=x) for x in (Reach.RESET, Reach.REJECTED, Reach.NOTHING))
-ASKING = ContextVar("the gateway whose check is running")
 
 
 class Gateway:

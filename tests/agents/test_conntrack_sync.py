@@ -1,53 +1,15 @@
 """What the node agent asks of the conntrack sync process, and what it reports about it."""
 
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 
 from dataplane.host.networks import HostNetwork
 from dataplane.sync.control import PeerStatus, SyncStatus
-from fsm.records import NodePool, SyncPeer, SyncReport, TunnelConfig
-from orchestrator.agent.problems import Problems
-from orchestrator.config.node_agent import Lan
+from fsm.records import SyncPeer, SyncReport, TunnelConfig
 from orchestrator.gateway import conntrack_sync
-from orchestrator.gateway.conntrack_sync import ConntrackSyncController
-from orchestrator.gateway.state import NodeState
 from orchestrator.monitor.metrics import _conntrack_sync_metrics
-
-PEER, SESSION = SyncPeer("gw-b", "10.10.0.12", "AAAA"), "10.10.0.200"
-SAVED = NodeState(
-    base=TunnelConfig(lan_peers=(PEER.address,), sync_peers=(PEER,)),
-    pools={"web": NodePool(("192.0.2.0/28",), True, 1, session_addresses=(SESSION,))},
-)
-
-
-class Host:
-    """A controller that has not reached etcd, with its clock and a stand-in for the process."""
-
-    def __init__(self, saved=SAVED, **options):
-        self.now_s, self.wanted, self.last_status = 0.0, None, None
-        shell = SimpleNamespace(clock=self, problems=Problems(print), log=lambda *_, **__: None)
-        lan = Lan(address="10.10.0.11")
-        self.controller = ConntrackSyncController(
-            shell, lan, 0, lambda: "lan0", lambda: [SESSION], tuple, self, lambda: saved, **options
-        )
-
-    def now(self):
-        return self.now_s
-
-    def status(self):
-        return self.last_status
-
-    async def ensure(self, wanted):
-        self.wanted = wanted
-
-    async def ready_at(self, now_s, state=None):
-        self.now_s = now_s
-        if state:
-            self.last_status = SyncStatus(peers={PEER.name: PeerStatus(PEER.address, state)}, updated_s=now_s)
-        await self.controller.after_apply()
-        return all(each.ok for each in await self.controller.check(None))
+from tests.agents.sync_host import PEER, SAVED, SESSION, Host
 
 
 async def test_conntrack_sync_uses_saved_peers_and_pools_until_etcd_answers():

@@ -17,8 +17,7 @@ from dataplane.wireguard.port import PeerState, PeerUpdate
 from orchestrator.daemons.agents import unready_reasons
 from orchestrator.daemons.metrics import _store_session_stats
 from orchestrator.edge import controller as edge_module
-from orchestrator.edge.state import EdgeState
-from orchestrator.process.state_file import StateFileError
+from tests.agents.edge_pools import save_to_full_disk
 from tests.agents.edge_world import EdgeWorld, command, serving
 from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, command_change, key_of, make_tunnel_config
 from tests.waiting import eventually
@@ -413,10 +412,6 @@ async def test_edge_reenables_a_session_that_bird_disabled(world: EdgeWorld) -> 
     world.applier.disabled_peers = {"gw-b"}
     async with serving(world):
         await eventually(lambda: not world.applier.disabled_peers, "enabled")
-
-
-def save_to_full_disk(state: EdgeState) -> None:
-    raise StateFileError("edge.json: can't be written: No space left on device; is the disk full?")
 
 
 async def test_command_is_neither_applied_nor_acknowledged_while_the_disk_is_full(world: EdgeWorld) -> None:

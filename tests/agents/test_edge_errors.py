@@ -9,9 +9,9 @@ from orchestrator.edge import health, plans
 from orchestrator.edge.failover import CohortIndex
 from orchestrator.edge.health import TcpProbes
 from orchestrator.edge.shared_outage import SiteOutages
+from tests.agents.edge_pools import PREFIX, armed
 from tests.agents.edge_world import FakeProber, command, die
 from tests.agents.fakes import KEYS, MAIL
-from tests.agents.test_edge_plans import PREFIX, armed
 from tests.waiting import eventually
 
 

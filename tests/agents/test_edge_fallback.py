@@ -9,9 +9,9 @@ from fsm.records import Plan
 from orchestrator.edge import fallback
 from orchestrator.edge.fallback import LEADER_WAIT_S, LeaderWait
 from orchestrator.edge.plans import due_plans
+from tests.agents.edge_pools import DEAD, PREFIX, WELL, armed
 from tests.agents.edge_world import command, die
 from tests.agents.fakes import KEYS, MAIL
-from tests.agents.test_edge_plans import DEAD, PREFIX, WELL, armed
 from tests.waiting import eventually
 
 WAITING = command("gw-a", 3, fallback=(Plan("gw-b", 4, 3), Plan("gw-c", 5, 4)))

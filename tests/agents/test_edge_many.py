@@ -3,7 +3,6 @@
 import asyncio
 import errno
 from collections import Counter
-from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from ipaddress import collapse_addresses, ip_network
 from typing import Any
@@ -15,49 +14,18 @@ from dataplane.model import TABLE_MAIN, Route
 from dataplane.netlink.events import RouteChange
 from fsm import fence
 from fsm.fence import AcceptedCommand
-from fsm.records import EdgePool, EdgePoolReport, Plan
+from fsm.records import EdgePoolReport, Plan
 from orchestrator.edge import backlog, failover, steering
 from orchestrator.edge import state as edge_state
 from orchestrator.edge.controller import EdgePoolController
 from orchestrator.edge.moves import PoolEntry
 from orchestrator.edge.steering import REVOKE_TIMEOUT_S
+from tests.agents.edge_pools import MANY, POOLS, commands_for, serving_pools, wait_until_owned
 from tests.agents.edge_world import EdgeWorld, command, die
-from tests.agents.fakes import KEYS, MAIL, PARKING, WEB, key_of, make_tunnel_config
+from tests.agents.fakes import KEYS, PARKING, key_of, make_tunnel_config
 from tests.waiting import eventually
 
-MANY = 200
-POOLS: dict[str, tuple[str, ...]] = {f"pool-{n:04d}": (f"198.18.{n // 256}.{n % 256}/32",) for n in range(MANY)}
 FEW = dict(list(POOLS.items())[:6])
-
-
-def commands_for(
-    pools: dict[str, tuple[str, ...]], owner: str, epoch: int, **fields: Any
-) -> list[tuple[str, EdgePool]]:
-    return [(name, command(owner, epoch, prefixes, **fields)) for name, prefixes in pools.items()]
-
-
-@asynccontextmanager
-async def serving_pools(
-    world: EdgeWorld, pools: dict[str, tuple[str, ...]], **fields: Any
-) -> AsyncIterator[EdgePoolController]:
-    """An idle agent with all these pools on gw-a and both sessions up."""
-    async with world.running() as agent:
-        world.deliver(*commands_for(pools, "gw-a", 3, **fields), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
-        await wait_until_owned(world, pools, "gw-a", 3)
-        await eventually(lambda: set(agent.tunnels.links) == {"gw-a", "gw-b"}, "the tunnels")
-        await agent.runtime.reconcile()
-        for gateway in ("gw-a", "gw-b"):
-            world.session(gateway, up=True)
-        await eventually(lambda: agent.health.observation("gw-b").session == "up", "sessions up")
-        yield agent
-
-
-async def wait_until_owned(world: EdgeWorld, pools: dict[str, tuple[str, ...]], owner: str, epoch: int) -> None:
-    def done() -> bool:
-        reports = [world.report(pool) for pool in pools]
-        return all(r is not None and r.installed and (r.owner, r.epoch) == (owner, epoch) for r in reports)
-
-    await eventually(done, f"all on {owner}", within_s=30.0)
 
 
 class CallCounter:

@@ -6,8 +6,8 @@ import pytest
 
 from dataplane.owner_notices import Channel
 from orchestrator.edge.owner_notices import OwnerNotices
+from tests.agents.edge_pools import ARMED, armed
 from tests.agents.edge_world import die
-from tests.agents.test_edge_plans import ARMED, armed
 
 POOL = replace(ARMED, notify=True)
 

@@ -2,8 +2,7 @@
 
 import asyncio
 import errno
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 
@@ -18,34 +17,14 @@ from fsm.fence import AcceptedCommand
 from fsm.records import EdgePool, GatewayObservation, Plan
 from fsm.types import PROBE_UNFIT_AFTER
 from orchestrator.edge import failover
-from orchestrator.edge.controller import EdgePoolController
 from orchestrator.edge.health import as_reported
 from orchestrator.edge.plans import choose_plan, due_plans, executed_plans
 from orchestrator.edge.state import EdgeState
 from orchestrator.process.state_file import StateFileError
+from tests.agents.edge_pools import ARMED, DEAD, PREFIX, WELL, armed
 from tests.agents.edge_world import EdgeWorld, FakeProber, command, die
 from tests.agents.fakes import KEYS, MAIL, WEB, key_of, make_tunnel_config
 from tests.waiting import eventually
-
-PREFIX = WEB[0]
-ARMED = command("gw-a", 3, plan=(Plan("gw-b", 4, 3),))
-
-
-@asynccontextmanager
-async def armed(world: EdgeWorld, command: EdgePool = ARMED, link: bool = True) -> AsyncIterator[EdgePoolController]:
-    """An agent with a plan, whose sessions are both up."""
-    async with world.running(link) as agent:
-        world.deliver(("web", command), base=make_tunnel_config("edge", "edge-1", WEB, MAIL))
-        await eventually(lambda: world.kernel.routes_to(PREFIX), "the route")
-        await eventually(lambda: set(agent.tunnels.links) == {"gw-a", "gw-b"}, "the tunnels")
-        await world.idle()
-        for gateway in ("gw-a", "gw-b"):
-            world.session(gateway, up=True)
-        await eventually(
-            lambda: {w.session for w in (agent.health.observation(g) for g in ("gw-a", "gw-b"))} == {"up"},
-            "sessions up",
-        )
-        yield agent
 
 
 async def test_edge_executes_its_plan_immediately_and_reports_it(world: EdgeWorld) -> None:
@@ -254,11 +233,9 @@ async def test_edge_fails_over_to_a_target_without_a_bgp_session(world: EdgeWorl
         await world.confirmed(command("gw-b", 4))
 
 
-WELL = GatewayObservation("up", "passing", 0, True, "passing")
 LATE = replace(WELL, probe="doubtful", missed=1)
 LOSSY = GatewayObservation("down", "failing", 3, lossy=True)
 NARROW = replace(WELL, full_size="failing")
-DEAD = GatewayObservation("down", "failing", 5)
 
 
 @pytest.mark.parametrize(

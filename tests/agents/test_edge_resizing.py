@@ -7,10 +7,10 @@ import pytest
 
 from fsm.records import Plan
 from orchestrator.edge.steering import Steering
+from tests.agents.edge_pools import armed
+from tests.agents.edge_shards import apply, spread
 from tests.agents.edge_world import command, die, serving
 from tests.agents.fakes import MAIL, PARKING, WEB, key_of
-from tests.agents.test_edge_plans import armed
-from tests.agents.test_edge_shards import apply, spread
 from tests.waiting import eventually
 
 SERVICE, DEVICES = "192.0.2.10", {"gw-a": "bgplb-g0", "gw-b": "bgplb-g1"}

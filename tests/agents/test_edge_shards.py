@@ -1,38 +1,20 @@
 """An edge moves each shard of an active-active pool without disturbing the others."""
 
 import errno
-from contextlib import asynccontextmanager
 from dataclasses import replace
 
 import pytest
 
 from dataplane.errors import KernelRefused
-from fsm.records import EdgePool, Plan
+from fsm.records import Plan
 from orchestrator.edge.journal import EdgeJournal
 from orchestrator.edge.owner_notices import OwnerNotices
 from orchestrator.edge.spread import ClientSpreader
+from tests.agents.edge_pools import armed
+from tests.agents.edge_shards import BOTH, POOL, PREFIX, apply, routes, shard, spread
 from tests.agents.edge_world import command, die, serving
-from tests.agents.fakes import MAIL, WEB
-from tests.agents.test_edge_plans import armed
+from tests.agents.fakes import MAIL
 from tests.waiting import eventually
-
-PREFIX, BOTH = WEB[0], {"gw-a", "gw-b"}
-POOL = command("gw-a", 1, spread=3, notify=True)
-
-
-def shard(index, owner, epoch, **fields):
-    return f"web.{index}", EdgePool((), owner, epoch, shard=index, **fields)
-
-
-def routes(world, prefix=PREFIX):
-    """The gateway of each shard that has a route, such as "aba"."""
-    found = sorted((route.table, route.device) for route in world.kernel.state.routes if route.prefix == prefix)
-    return "".join("ab"[int(device[-1])] for _, device in found)
-
-
-async def apply(world, *commands):
-    world.deliver(*commands)
-    await world.idle()
 
 
 def record_senders(world):
@@ -45,14 +27,6 @@ def record_senders(world):
 
     world.wireguard.update = recorded
     return seen
-
-
-@asynccontextmanager
-async def spread(world):
-    async with armed(world, POOL) as agent:
-        await apply(world, shard(1, "gw-b", 2, plan=(Plan("gw-a", 3, 2),)), shard(2, "gw-a", 4))
-        assert (routes(world), world.senders(PREFIX)) == ("aba", BOTH)
-        yield agent
 
 
 async def test_a_gateway_may_send_until_its_last_shard_has_left(world):

@@ -11,8 +11,8 @@ from dataplane.nft.rules import parts_of
 from dataplane.probe.lan import LanProbe
 from dataplane.sync.control import SyncStatus
 from fsm.keys import DesiredKey
-from fsm.records import EgressRoute, GatewayEgress
-from orchestrator.config.egress import Egress, TenantNetwork
+from fsm.records import EgressRoute
+from orchestrator.config.egress import TenantNetwork
 from orchestrator.egress.controller import TenantEgress
 from orchestrator.egress.requests import egress_source
 from orchestrator.egress.state import (
@@ -24,14 +24,9 @@ from orchestrator.egress.state import (
 )
 from orchestrator.gateway import preconditions
 from orchestrator.gateway.state import Uplink
+from tests.agents.egress_settings import FABRIC, LAN, ORDER
 from tests.agents.fakes import KEYS, change
 from tests.agents.node_world import FakeLanProbe, NodeWorld, gateway
-
-FABRIC = Egress(interface="eth1", router="2001:db8:f0::1", segments="2001:db8:5000::/36", locator="2001:db8:500a::/48")
-ORDER = GatewayEgress("2001:db8:5001::/48", ("198.51.100.1/32",), ("10.200.0.0/24",), {})
-
-
-LAN = TenantNetwork(vpc="vpc-1", name="lan", interface="tenant1", vrf="vrf1", table=1001)
 
 
 async def joined() -> bool:

@@ -11,7 +11,7 @@ from orchestrator.egress.state import EgressState
 from orchestrator.egress.tenant_checks import blocked_tenants
 from orchestrator.monitor.path.filters import edge_faults, gateway_faults
 from orchestrator.monitor.path.layout import Layout
-from tests.agents.test_egress import FABRIC, LAN, ORDER
+from tests.agents.egress_settings import FABRIC, LAN, ORDER
 
 REPLIES = "ct state established,related accept"
 

@@ -16,13 +16,10 @@ from orchestrator.egress.flows import Ledger, everything, release
 from orchestrator.egress.limits import over_limit
 from orchestrator.egress.probes import PROVEN_AFTER, _History
 from orchestrator.egress.state import EgressState
-from tests.agents.test_egress import FABRIC, LAN, ORDER
+from tests.agents.egress_settings import FABRIC, INNER, LAN, ORDER, PUBLIC, ROUTE, SERVER, SNAT
 from tests.cli.fakes import InstantClock
 
-INNER, PUBLIC, SERVER = "10.200.0.1", "198.51.100.1", "203.0.113.9"
 NODE = FABRIC.model_copy(update={"tenants": (LAN,)})
-ROUTE = EgressRoute("vpc-1", "lan", ORDER.locator, (f"{INNER}/32",))
-SNAT = replace(ORDER, tenants={f"{INNER}/32": "2001:db8:50c1:3e9::"}, holders={f"{INNER}/32": "a/p vpc-1/lan n"})
 
 
 def flow(source, answered, zone=0, answering=SERVER):

@@ -8,7 +8,7 @@ from fsm.egress.recovery import UNVERIFIED
 from fsm.records.egress import InnerClaim
 from orchestrator.egress import recovery
 from orchestrator.egress.state import EgressState
-from tests.agents.test_egress_flows import INNER, ROUTE, SNAT
+from tests.agents.egress_settings import INNER, ROUTE, SNAT
 
 KEY, ADDRESS = ("tenant", "a.p"), f"{INNER}/32"
 

@@ -15,7 +15,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.egress.reload import PROBLEM, AttachmentReloader
 from orchestrator.egress.state import DEVICE, EgressState, kernel_state
 from orchestrator.egress.tenant_checks import node_error, verify_attachments
-from tests.agents.test_egress import FABRIC, LAN
+from tests.agents.egress_settings import FABRIC, LAN
 
 CONFIG = FABRIC.model_copy(update={"tenants": (LAN,)})
 ROUTE = EgressRoute("vpc-1", "lan", "2001:db8:5001::/48", ("100.64.0.1/32",))

@@ -14,7 +14,7 @@ from fsm.records import EgressRoute
 from orchestrator.agent.problems import Problems
 from orchestrator.egress.probes import SPOT_PROBLEM, SpotChecks
 from orchestrator.egress.state import ProbeTarget
-from tests.agents.test_egress import LAN, ORDER
+from tests.agents.egress_settings import LAN, ORDER
 
 CONTROL = "100.64.63.254"
 PATH = ProbeTarget("one", "", "169.254.78.2", CONTROL, srv6.sid(ORDER.locator, srv6.EGRESS_IPV4), 1, ("10.255.0.1",))

@@ -17,8 +17,8 @@ from orchestrator.egress.reload import AttachmentReloader
 from orchestrator.egress.requests import egress_source
 from orchestrator.egress.state import EgressState, kernel_state
 from orchestrator.gateway.state import Uplink
-from tests.agents.test_egress import FABRIC, LAN, ORDER
-from tests.config import test_egress as files
+from tests.agents.egress_settings import FABRIC, LAN, ORDER
+from tests.config import egress_texts
 
 ROUTE = EgressRoute("vpc-1", "lan", ORDER.locator, ("10.200.0.1/32",))
 NODE = FABRIC.model_copy(update={"tenants": (LAN,)})
@@ -128,14 +128,14 @@ def test_what_lacks_its_rules_loses_its_routes_and_a_second_policy_does_not_take
 
 async def test_a_tenant_is_detached_only_by_a_valid_file_that_was_read_twice(runtime, tmp_path):
     path = tmp_path / "node-agent.yaml"
-    reloader = AttachmentReloader(runtime, path, files.read(tenants=[files.LAN]), runtime.apply)
-    for settings in ({"egress": files.FABRIC | {"interface": "other"}}, {}, {"egress": 1}):
-        path.write_text(yaml.safe_dump(files.HEAD | settings))
+    reloader = AttachmentReloader(runtime, path, egress_texts.read(tenants=[egress_texts.LAN]), runtime.apply)
+    for settings in ({"egress": egress_texts.FABRIC | {"interface": "other"}}, {}, {"egress": 1}):
+        path.write_text(yaml.safe_dump(egress_texts.HEAD | settings))
         for _ in range(2):
             await reloader.poll()
         (problem,) = runtime.problems.messages()
         assert str(path) in problem and "cannot be read" not in problem
-    path.write_text(yaml.safe_dump(files.HEAD | {"egress": files.FABRIC}))
+    path.write_text(yaml.safe_dump(egress_texts.HEAD | {"egress": egress_texts.FABRIC}))
     await reloader.poll()
     assert runtime.problems and not runtime.apply.called
     await reloader.poll()

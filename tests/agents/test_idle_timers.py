@@ -8,7 +8,9 @@ import pytest
 from fsm.health.servers import LOST_AFTER_S
 from orchestrator.gateway import edge_views
 from orchestrator.store.session.lease import LeaseSession
-from tests.agents.test_periodic import daemon as daemon
+from tests.agents.periodic_daemon import daemon
+
+__all__ = ["daemon"]
 
 
 def gaps(times):

@@ -9,40 +9,13 @@ import pytest
 
 from fsm.hold_down import HoldDown
 from orchestrator.store.identity.generation import SAVE_INTERVAL_S, StoreIdentity
-from orchestrator.tasks.idle import IDLE_REREAD_S, Pace
+from orchestrator.tasks.idle import IDLE_REREAD_S
 from orchestrator.tasks.periodic import ObservedClock, Periodic
+from tests.agents.periodic_daemon import daemon
 from tests.leader.model import KEYS
-from tests.sim.virtual_time import Process, ProcessState, VirtualClock, VirtualLoop
+from tests.sim.virtual_time import ProcessState
 
-
-class Daemon:
-    def __init__(self):
-        self.loop, self.process, self.pace = VirtualLoop(), Process("daemon", None, None), Pace()
-        self.loop.now = 0.0
-        self.clock = VirtualClock(self.loop, origin_s=1234.567)
-
-    def start(self, interval_s, idle_s=0.0, takes_s=0.0, event=None, **options):
-        """Start a job, and return the growing list of the times at which it runs."""
-        times, job = [], Periodic(self.clock, interval_s, self.pace, idle_s, **options)
-
-        async def run():
-            while True:
-                times.append(round(self.loop.now, 3))
-                await self.clock.sleep(takes_s)
-                if await job.wait(event):
-                    event.clear()
-
-        self.loop.spawn(self.process, run())
-        return times
-
-
-@pytest.fixture
-def daemon():
-    made = Daemon()
-    yield made
-    for task in asyncio.all_tasks(made.loop):
-        task.cancel()
-    made.loop.run_until(made.loop.now + 1)
+__all__ = ["daemon"]
 
 
 def test_an_idle_daemon_soon_notices_that_its_disk_works_again_and_then_rests(daemon):

@@ -19,7 +19,7 @@ from orchestrator.manifests.forwarding import PortMappingSpec
 from orchestrator.store.schema.records import decode, encode
 from tests.agents.edge_world import EdgeWorld, serving
 from tests.agents.edge_world import command as pool_command
-from tests.fsm.test_availability import gateway
+from tests.fsm.exposed_ports import gateway
 
 OPEN = PortMapping("", "tcp", 80, 80, "10.79.0.1")
 RESTRICTED = replace(OPEN, port=22, end_port=22, sources=("203.0.113.0/24",))

@@ -14,9 +14,9 @@ from orchestrator.agent import persistence, reconciler
 from orchestrator.agent.persistence import PersistedState
 from orchestrator.agent.problems import Problems
 from orchestrator.edge.controller import EdgePoolController
+from tests.agents.edge_pools import save_to_full_disk
 from tests.agents.edge_world import EdgeWorld, command, die, serving
 from tests.agents.fakes import MAIL, WEB, make_tunnel_config
-from tests.agents.test_edge import save_to_full_disk
 from tests.waiting import eventually
 
 ARMED = command("gw-a", 3, plan=(Plan("gw-b", 4, 3),))

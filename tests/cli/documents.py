@@ -1,7 +1,15 @@
 """Builds status documents, for the tests of the verdict."""
 
+import json
+from typing import Any
+
+import msgspec
+
+from fsm.records import PoolSpec
 from orchestrator.status.incidents import Reason
 from orchestrator.status.verdict import incidents
+from orchestrator.store.schema.records import decode
+from tests.cli.fakes import KEYS, POOL, FakeSite
 
 V4, V6 = "192.0.2.0/26", "2001:db8::/64"
 TAKEOVER = "If gw-a fails, gw-b takes over"
@@ -56,3 +64,13 @@ STRANDED, STALE_EDGE = pool(state="Stranded"), [edge(agent="stale")]
 def ranked_reasons(status) -> list[Reason]:
     """The reasons why the site is not OK: first those that explain an outage, and causes before consequences."""
     return [reason for incident in incidents(status) for reason in (incident.cause, *incident.consequences)]
+
+
+def assert_conforms(document: object, type_: Any) -> None:
+    """Fail for a missing key or a wrong type, and for an undeclared key, which the conversion would drop."""
+    plain = json.loads(json.dumps(document))
+    assert msgspec.convert(plain, type_) == plain
+
+
+def pool_spec(fake_site: FakeSite) -> PoolSpec:
+    return decode(fake_site.server.items[KEYS.spec("EIPPool", POOL)].value, PoolSpec)

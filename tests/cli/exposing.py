@@ -1,16 +1,23 @@
 """Runs `bgplb expose` on a manifest folder, and reads what it wrote."""
 
+import pytest
+import typer.main
 from typer.testing import CliRunner
 
 from fsm.records import Identity
 from orchestrator.cli.main import app
 from orchestrator.client.environment import Environment
 from orchestrator.manifests import removals
+from orchestrator.manifests.example import example_manifests
 from orchestrator.manifests.folder import read_folder
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
 from tests.cli.fakes import KEYS, InstantClock
+from tests.config import texts
 from tests.contract.store.fake import FakeEtcd
+
+POOL = texts.POOL.replace("    namespaces:\n      - ingress-system\n", "")
+"""The pool in the fake site's store."""
 
 
 def environment(folder, lan_address=""):
@@ -50,3 +57,27 @@ def run(folder, words, code=0, lan_address=""):
 
 def pools(folder):
     return {pool.name: pool for pool in read_folder(folder).pools if pool.port_mappings or pool.outbound}
+
+
+@pytest.fixture
+def folder(tmp_path):
+    path = tmp_path / "manifests"
+    path.mkdir()
+    (path / "site.yaml").write_text(example_manifests())
+    etcd = "{endpoints: ['http://127.0.0.1:1']}"
+    (tmp_path / "orchestrator.yaml").write_text(f"name: server\netcd: {etcd}\nmanifests: {path}\n")
+    return path
+
+
+def invoke(folder, words):
+    runner = typer.testing.CliRunner()
+    return runner.invoke(app, ["expose", *words.split()], obj=environment(folder), catch_exceptions=False)
+
+
+def mapping(folder, pool="expose-tcp-443"):
+    return pools(folder)[pool].port_mappings[0]
+
+
+def change(folder, *arguments, stdin=None):
+    words = ["expose", "443", "--wait=0", *arguments]
+    return CliRunner().invoke(app, words, obj=environment(folder), input=stdin, catch_exceptions=False)

@@ -11,9 +11,9 @@ from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
+from tests.cli.admin_sockets import with_local_orchestrator
 from tests.cli.fakes import make_site
-from tests.cli.test_main import LOADED
-from tests.cli.test_sources import with_local_orchestrator
+from tests.cli.imports import LOADED
 
 RUNS = 21
 

@@ -11,7 +11,7 @@ from orchestrator.status.view import cache_from_snapshots
 from orchestrator.store.certificate_dates import RENEWS
 from orchestrator.store.port import Delete
 from tests.cli.fakes import KEYS
-from tests.cli.test_doctor_all import days, register
+from tests.cli.stored_site import days, register
 
 
 def vanish(site, names, days_left):

@@ -12,9 +12,9 @@ from fsm.records import HistoryEntry, PoolRecord
 from orchestrator import api
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import decode, encode
+from tests.cli.documents import assert_conforms
 from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.stored_site import put_pool
-from tests.cli.test_document import assert_conforms
 from tests.docs.pages import read_page
 
 PAGE = read_page("docs/reference/python.md")

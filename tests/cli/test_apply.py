@@ -16,9 +16,9 @@ from orchestrator.expose.progress import Outcome, State
 from orchestrator.expose.requests import OutboundRequest, Request
 from orchestrator.manifests import removals
 from orchestrator.manifests.folder import read_folder
-from tests.cli.exposing import HOST, environment, expose, files, pools, routes, run
-from tests.cli.test_expose import folder
-from tests.cli.test_main import HEAVY, loaded
+from tests.cli.applying import apply, changes, invoke, mapping
+from tests.cli.exposing import HOST, environment, expose, files, folder, pools, routes, run
+from tests.cli.imports import HEAVY, loaded
 from tests.docs.pages import read_page
 from tests.host_step import printed_steps
 
@@ -28,37 +28,8 @@ WEB, SSH = f"ports: 443/tcp, to: {HOST}", f"ports: 22/tcp, to: {HOST}"
 A, B = "198.51.100.1", "198.51.100.3"
 
 
-def invoke(folder, *words, code=0, stdin=None):
-    result = CliRunner().invoke(
-        app, list(map(str, words)), obj=environment(folder), input=stdin, catch_exceptions=False
-    )
-    assert result.exit_code == code, result.output
-    return result
-
-
 def services(*entries, rest=""):
     return "services:" + "".join(f"\n  - {{{each}}}" for each in entries) + " []" * (not entries) + f"\n{rest}"
-
-
-def apply(folder, text, *options, code=0, name="services.yaml"):
-    (file := folder.parent / name).parent.mkdir(exist_ok=True)
-    file.write_text(text)
-    return invoke(folder, "apply", "-f", file, "--wait=0", *options, code=code)
-
-
-def changes(folder, text, *options):
-    """Apply a file twice, and return the first run's changes."""
-    first = json.loads(apply(folder, text, "-o", "json", *options).stdout)
-    before = {file: file.stat().st_ino for file in folder.iterdir()}
-    second = json.loads(apply(folder, text, "-o", "json", *options).stdout)
-    assert (second["changed"], second["changes"], second["messages"]) == (False, [], ["no changes"])
-    assert {file: file.stat().st_ino for file in folder.iterdir()} == before
-    assert first["changed"] == bool(first["changes"])
-    return {each["name"]: (each["action"], *each["fields"]) for each in first["changes"]}
-
-
-def mapping(folder, port=443):
-    return next(each for pool in pools(folder).values() for each in pool.port_mappings if each.port == port)
 
 
 def test_the_manuals_file_gives_what_its_commands_would(folder):

@@ -1,10 +1,7 @@
 """The requests, output and exit codes of commands, on a fake store with a leader."""
 
-import asyncio
 import json
-import threading
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -24,13 +21,14 @@ from fsm.records import (
 )
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.occupancy import occupancy
-from orchestrator.process.admin import AdminServer, Command, requested_history
+from orchestrator.process.admin import requested_history
 from orchestrator.process.admin_client import CommandRefused
 from orchestrator.status import fsm_dump, view
 from orchestrator.store.port import Unavailable
+from tests.cli.admin_sockets import serving
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
-from tests.cli.test_verdict import confirmed_policy
+from tests.cli.verdicts import confirmed_policy
 from tests.config.texts import EDGE_GATEWAY, NODE_AGENT, ORCHESTRATOR
 from tests.config.texts import POOL as POOL_TEXT
 
@@ -427,29 +425,6 @@ def test_orchestrator_socket_serves_views_without_etcd(bgplb: Run, cli_site: Fak
         assert "store revision 9, seen 12 s ago" in shown
         assert "PeerUpdated" in shown
         assert bgplb("fsm", "dump", "nope", "--socket", str(path)).exit_code == 4
-
-
-@contextmanager
-def serving(path: Path, commands: Mapping[str, Command]) -> Iterator[None]:
-    """Serve an admin socket from another thread."""
-    started, loop = threading.Event(), asyncio.new_event_loop()
-    server = AdminServer(path, commands)
-
-    def run() -> None:
-        loop.run_until_complete(server.start())
-        started.set()
-        loop.run_forever()
-        loop.run_until_complete(server.close())
-        loop.close()
-
-    thread = threading.Thread(target=run)
-    thread.start()
-    try:
-        assert started.wait(10)
-        yield
-    finally:
-        loop.call_soon_threadsafe(loop.stop)
-        thread.join(10)
 
 
 def test_pool_addresses_lists_the_service_of_each_address(bgplb: Run, cli_site: FakeSite) -> None:

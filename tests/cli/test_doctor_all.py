@@ -3,7 +3,7 @@
 import json
 import tarfile
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 
 import pytest
 
@@ -12,13 +12,7 @@ from orchestrator.doctor.members import check_all_hosts
 from orchestrator.store.schema.records import decode
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, NOON_MS, FakeSite
-
-
-def register(fake_site: FakeSite, role: str, name: str, **changes: object) -> None:
-    """Register an agent again with changed fields."""
-    key = KEYS.agent(role, name)
-    record = decode(fake_site.server.items[key].value, AgentRecord, key)
-    fake_site.put(key, replace(record, **changes))  # type: ignore[arg-type]
+from tests.cli.stored_site import days, register
 
 
 def findings_by_part(bgplb: Run) -> dict[str, tuple[str, str]]:
@@ -27,10 +21,6 @@ def findings_by_part(bgplb: Run) -> dict[str, tuple[str, str]]:
         one["part"]: (one["word"], one["text"])
         for one in json.loads(bgplb("doctor", "--all", "-o", "json").stdout)["findings"]
     }
-
-
-def days(count: int) -> int:
-    return NOON_MS + int(timedelta(days=count).total_seconds()) * 1000
 
 
 def test_doctor_all_shows_each_daemons_version_and_certificate_expiry(cli_site: FakeSite, bgplb: Run) -> None:

@@ -1,7 +1,6 @@
 """The status document matches its types, and no reader decides on the wording of its messages."""
 
 import asyncio
-import json
 from collections.abc import Callable
 from dataclasses import replace
 from hashlib import sha256
@@ -45,24 +44,17 @@ from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.telemetry import add_local_telemetry
 from orchestrator.status.verdict import displayed_states, with_verdict
 from orchestrator.status.view import cache_from_snapshots
-from orchestrator.store.schema.records import decode
 from orchestrator.verify.readiness import find_obstacle
+from tests.cli.admin_sockets import edge, replying, serving
+from tests.cli.documents import assert_conforms, pool_spec
 from tests.cli.fakes import KEYS, NOON_MS, POOL, FakeSite
 from tests.cli.stored_site import put_pool, status
-from tests.cli.test_commands import serving
-from tests.cli.test_sources import edge, replying
-from tests.cli.test_verdict import DEAD, UP, set_observations
+from tests.cli.verdicts import DEAD, UP, set_observations
 
 MESSAGES = {"not_ready", "problems", "notes", "unproven", "detail", "message", "cause", "refuses"}
 TRAFFIC = PoolTraffic(FlowStats(1, 2, 3, 4, 5.0, 6.0), FlowStats(1, 2, None, 4, 5.0, None))
 DISK_FULL = HostWarning("disk", "the disk is full", "delete something", urgent=True)
 FAULT = PathFault("dropped", "chain x drops", ("192.0.2.0/26",), fix="ufw allow")
-
-
-def assert_conforms(document: object, type_: Any) -> None:
-    """Fail for a missing key or a wrong type, and for an undeclared key, which the conversion would drop."""
-    plain = json.loads(json.dumps(document))
-    assert msgspec.convert(plain, type_) == plain
 
 
 def reworded(value: Any, key: str = "") -> Any:
@@ -79,10 +71,6 @@ def without_codes(value: Any) -> Any:
     if isinstance(value, dict):
         return {name: without_codes(inner) for name, inner in value.items() if not name.endswith("_codes")}
     return [without_codes(inner) for inner in value] if isinstance(value, list) else value
-
-
-def pool_spec(fake_site: FakeSite) -> PoolSpec:
-    return decode(fake_site.server.items[KEYS.spec("EIPPool", POOL)].value, PoolSpec)
 
 
 def settling(fake_site: FakeSite) -> None:

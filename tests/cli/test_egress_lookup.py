@@ -18,9 +18,9 @@ from orchestrator.client.errors import BgplbError
 from orchestrator.config.files import parse
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.gateway.conntrack_sync import translation_log_config
-from tests.agents.test_conntrack_sync import Host
+from tests.agents.sync_host import Host
 from tests.dataplane.connections import connection
-from tests.dataplane.test_translation_log import EPOCH_MS, PUBLIC, Gateway
+from tests.dataplane.logging_gateway import EPOCH_MS, PUBLIC, Gateway
 
 AT = "2026-03-01T14:05:20Z"
 CONFIG = {"name": "gw-a", "etcd": {"endpoints": ["http://127.0.0.1:2379"]}, "lan": {"address": "10.10.0.11"}}

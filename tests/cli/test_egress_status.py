@@ -8,7 +8,7 @@ from orchestrator.client.status import fetch_status
 from orchestrator.status.egress import summary
 from orchestrator.store.port import Delete
 from tests.leader.policy_site import WEB
-from tests.leader.test_egress_paths import GATEWAYS, probing
+from tests.leader.probing_site import GATEWAYS, probing
 
 
 @pytest.mark.parametrize("broken", [False, True])

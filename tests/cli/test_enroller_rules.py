@@ -21,6 +21,7 @@ from orchestrator.kube.enrolment.secrets import IDENTITY, LABELS, MANAGER, KeptS
 from orchestrator.pki.authority import CA, Authority
 from orchestrator.pki.keys import InvalidRequest, new_key, subject_of
 from orchestrator.store.port import Unavailable
+from tests.cli.forgeries import with_wrong_signature
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 AUTHORITY = Authority(CA, NOW, 3650)
@@ -32,11 +33,6 @@ def csr(name="bgplb-node-gw-a", key=KEY, extension=None, group=None):
     builder = x509.CertificateSigningRequestBuilder().subject_name(x509.Name([*subject_of(name), *groups]))
     builder = builder.add_extension(extension, True) if extension else builder
     return builder.sign(key, hashes.SHA256()).public_bytes(Encoding.PEM)
-
-
-def with_wrong_signature(pem):
-    der = x509.load_pem_x509_csr(pem).public_bytes(Encoding.DER)
-    return x509.load_der_x509_csr(der[:-1] + bytes([der[-1] ^ 1])).public_bytes(Encoding.PEM)
 
 
 def request(name="r", node="gw-a", second=0, status=None, **changes):

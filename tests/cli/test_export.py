@@ -20,10 +20,9 @@ from orchestrator.manifests.example import example_manifests
 from orchestrator.manifests.folder import read_folder
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
-from tests.cli.exposing import HOST, expose, pools
+from tests.cli.applying import apply, changes, invoke, mapping
+from tests.cli.exposing import HOST, expose, folder, pools
 from tests.cli.fakes import KEYS, InstantClock
-from tests.cli.test_apply import apply, changes, invoke, mapping
-from tests.cli.test_expose import folder
 from tests.contract.store.fake import FakeEtcd
 from tests.lab.exposure_model import steps
 from tests.lab.exposure_model.model import GATEWAYS, HOSTS, LIST_FILES, NAME, Model, Placement, Ports, parse

@@ -16,22 +16,13 @@ from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.cli.main import app
 from orchestrator.client.environment import Environment
 from orchestrator.expose import networks, server
-from orchestrator.manifests.example import example_manifests
 from orchestrator.manifests.folder import read_folder
-from tests.cli.exposing import environment, expose, files, routes
+from tests.cli.exposing import environment, expose, files, folder, routes
 from tests.host_step import HIDDEN
 
+__all__ = ["folder"]
+
 WEB = "443/tcp --to 192.168.1.20:8443"
-
-
-@pytest.fixture
-def folder(tmp_path):
-    path = tmp_path / "manifests"
-    path.mkdir()
-    (path / "site.yaml").write_text(example_manifests())
-    etcd = "{endpoints: ['http://127.0.0.1:1']}"
-    (tmp_path / "orchestrator.yaml").write_text(f"name: server\netcd: {etcd}\nmanifests: {path}\n")
-    return path
 
 
 def test_expose_adds_changes_and_removes_a_port_idempotently(folder):

@@ -10,8 +10,7 @@ from fsm.records import NodePool
 from fsm.records.forwarding import Forward, digest
 from orchestrator.agent.validation import check_pool
 from orchestrator.manifests.forwarding import ForwardSpec
-from tests.cli.exposing import expose, files, pools, run
-from tests.cli.test_expose import folder
+from tests.cli.exposing import expose, files, folder, pools, run
 from tests.host_step import HIDDEN, printed_steps
 
 __all__ = ["folder"]

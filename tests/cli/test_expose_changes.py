@@ -19,12 +19,10 @@ import typer.testing
 
 from fsm.access import has_allow_list
 from fsm.same_service import Surroundings, unsettled
-from orchestrator.cli.main import app
 from orchestrator.expose import workflow
 from orchestrator.expose.progress import Outcome, State
 from orchestrator.manifests.folder import read_folder
-from tests.cli.exposing import environment, run
-from tests.cli.test_expose import folder
+from tests.cli.exposing import folder, invoke, run
 from tests.shares import first_in_check
 
 __all__ = ["folder"]
@@ -164,11 +162,6 @@ def random_options(rng, public):
     if rng.random() < 0.7:
         options["to"] = f"{rng.choice(HOSTS[public.version])}:{rng.choice((80, 80, 80, 81))}"
     return options
-
-
-def invoke(folder, words):
-    runner = typer.testing.CliRunner()
-    return runner.invoke(app, ["expose", *words.split()], obj=environment(folder), catch_exceptions=False)
 
 
 def saved(folder):

@@ -14,8 +14,7 @@ from orchestrator.expose import progress, workflow
 from orchestrator.expose.progress import Outcome, State
 from orchestrator.manifests.loader import digest_of
 from orchestrator.status.exposure_warnings import hidden_unasked
-from tests.cli.exposing import HOST, expose, files, pools, run
-from tests.cli.test_expose import folder
+from tests.cli.exposing import HOST, expose, files, folder, pools, run
 from tests.host_step import HIDDEN, printed_steps
 
 __all__ = ["folder"]

@@ -12,9 +12,7 @@ from orchestrator.client.errors import ExitCode
 from orchestrator.expose import progress, server, workflow
 from orchestrator.expose.progress import Outcome, State
 from orchestrator.status.pools import mapping_status
-from tests.cli.exposing import HOST, environment, expose, files, pools, run
-from tests.cli.test_expose import folder
-from tests.cli.test_expose_changes import invoke
+from tests.cli.exposing import HOST, change, environment, expose, files, folder, invoke, mapping, run
 
 __all__ = ["folder"]
 
@@ -27,15 +25,6 @@ def web(folder, monkeypatch):
     (folder.parent / "drop.txt").write_text("192.0.2.0/24\n")
     (folder.parent / "ipv6.txt").write_text("2001:db8:b::/48\n")
     expose(folder, f"443 --to {HOST}:8443")
-
-
-def mapping(folder, pool="expose-tcp-443"):
-    return pools(folder)[pool].port_mappings[0]
-
-
-def change(folder, *arguments, stdin=None):
-    words = ["expose", "443", "--wait=0", *arguments]
-    return CliRunner().invoke(app, words, obj=environment(folder), input=stdin, catch_exceptions=False)
 
 
 def test_clients_of_both_ip_versions_are_blocked_and_unblocked_one_by_one(folder):

@@ -9,8 +9,7 @@ from orchestrator.cli.expose import remove
 from orchestrator.expose import progress
 from orchestrator.expose.progress import Outcome, State
 from orchestrator.manifests.folder import read_folder
-from tests.cli.exposing import HOST, expose, pools
-from tests.cli.test_expose import folder
+from tests.cli.exposing import HOST, expose, folder, pools
 
 __all__ = ["folder"]
 

@@ -11,10 +11,9 @@ from orchestrator.client.environment import Environment
 from orchestrator.manifests.folder import read_folder
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
-from tests.cli.exposing import HOST, files, pools
+from tests.cli.exposing import HOST, files, folder, pools
 from tests.cli.fakes import KEYS, InstantClock
-from tests.cli.test_expose import folder
-from tests.cli.test_gateway_lists import FORMS
+from tests.cli.manifest_forms import FORMS
 from tests.contract.store.fake import FakeEtcd
 from tests.host_step import HIDDEN, printed_steps
 

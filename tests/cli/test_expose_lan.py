@@ -8,8 +8,7 @@ import pytest
 from fsm.records.return_routes import is_next_hop_only
 from orchestrator.client.errors import ExitCode
 from orchestrator.manifests.folder import read_folder
-from tests.cli.exposing import HOST, expose, files, pools, run
-from tests.cli.test_expose import folder
+from tests.cli.exposing import HOST, expose, files, folder, pools, run
 from tests.host_step import HIDDEN
 
 __all__ = ["folder"]

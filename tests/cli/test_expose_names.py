@@ -3,9 +3,10 @@
 import pytest
 
 from orchestrator.manifests.folder import read_folder
-from tests.cli.exposing import expose, files, run
-from tests.cli.test_expose import folder as folder
+from tests.cli.exposing import expose, files, folder, run
 from tests.host_step import HIDDEN
+
+__all__ = ["folder"]
 
 
 def targets(folder):

@@ -15,10 +15,9 @@ from orchestrator.manifests import removals
 from orchestrator.manifests.folder import read_folder
 from orchestrator.manifests.manifests import API_VERSION
 from orchestrator.store.port import Delete
-from tests.cli.exposing import expose, files, routes
+from tests.cli.exposing import POOL as POOL_MANIFEST
+from tests.cli.exposing import expose, files, folder, routes
 from tests.cli.fakes import KEYS
-from tests.cli.test_expose import folder
-from tests.cli.test_manifests import POOL as POOL_MANIFEST
 
 __all__ = ["folder"]
 

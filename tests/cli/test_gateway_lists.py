@@ -1,31 +1,12 @@
 """`join` and `gateway remove` edit the list of gateways and nothing else of the operator's manifest."""
 
-import json
 from pathlib import Path
 
 import pytest
-import yaml
 
 from orchestrator.config.problems import ConfigError
 from orchestrator.site.gateway_lists import edit_group, valid_manifests
-
-FLOW = """# für zu Hause
-apiVersion: networking.example.net/v1alpha1
-kind: EdgeGateway
-metadata: {name: default}
-spec:
-  edges: [{name: server, endpoint: 203.0.113.10, asn: 64512}]
-  gatewayASN: 64513
-  gateways: [gw-a]  # attic
-"""
-FORMS = {
-    "flow.yaml": FLOW,
-    "block.yaml": FLOW.replace(" [gw-a]", "\n    - gw-a") + "  # no spare\n  standbys: 0\n",
-    "indentless.yaml": FLOW.replace(" [gw-a]", "\n  - gw-a"),
-    "crlf.yaml": FLOW.replace(" [gw-a]", "\n  - gw-a").replace("\n", "\r\n"),
-    "list.yaml": yaml.safe_dump({"apiVersion": "v1", "kind": "List", "items": [yaml.safe_load(FLOW)]}),
-    "group.json": json.dumps(yaml.safe_load(FLOW)),
-}
+from tests.cli.manifest_forms import FLOW, FORMS
 
 
 @pytest.mark.parametrize("file", FORMS)

@@ -10,13 +10,10 @@ from orchestrator.doctor.members import check_all_hosts
 from orchestrator.doctor.network import path_faults
 from orchestrator.status.host_reasons import gateway_problems
 from orchestrator.status.verdict import incidents, verdict, with_verdict
-from tests.cli.documents import DEAD_B, ON_EDGE, ON_GATEWAY, STRANDED, V4, V6, edge, fault, gateway, pool, site
+from tests.cli.documents import DEAD_B, ON_EDGE, ON_GATEWAY, STRANDED, V6, edge, fault, gateway, pool, site
+from tests.cli.incidents import CLOSED_PORT, NAMES, SILENT, UP, both
 
 LEVELS = list(Level)
-NAMES = ("gw-a", "gw-b")
-UP = {"session": "up", "probe": "passing", "settled": True, "full_size": "passing", "new_connections": "passing"}
-SILENT = UP | {"session": "down", "probe": "failing", "settled": False}
-CLOSED_PORT = fault() | {"prefixes": [V4], "fix": "ufw allow 80"}
 CONDITIONS = sorted({*UNSERVED_CONDITIONS, *INFORMATIONAL_CONDITIONS, "NoStandby", "OwnerDown", "ServiceDegraded"})
 CHANGES = {
     "site": {
@@ -81,11 +78,6 @@ def test_every_verdict_other_than_ok_has_a_cause_and_a_fix(edits):
 
 def causes(status):
     return [each["code"] for each in verdict(status)["incidents"]]
-
-
-def both(seen, judgement, agent="fresh", *pools, **fields):
-    a, b = (gateway(name, judgement, agent=agent) for name in NAMES)
-    return site(*pools, a=a, b=b, edges=[edge(gateways=dict.fromkeys(NAMES, seen), **fields)])
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import Denied, JoinRequest, LoginRequest, Token, make_csr, read_csr, user_of
 from orchestrator.site.join.records import Cluster, Login, Member, Records
 from orchestrator.store.port import Unavailable
-from tests.cli.test_enroller_rules import with_wrong_signature
+from tests.cli.forgeries import with_wrong_signature
 
 NOW = datetime(2030, 1, 1, tzinfo=UTC)
 AUTHORITY = Authority(CA, NOW, 3650)

@@ -13,10 +13,8 @@ import pytest
 from fsm.access import count_outside
 from fsm.records.address_lists import Ranges
 from orchestrator.client.errors import ExitCode
-from tests.cli.exposing import HOST, expose, files
-from tests.cli.test_expose import folder
-from tests.cli.test_expose_clients import change, mapping
-from tests.config.test_published_lists import ONE, SEVERAL_SERVICES, SIX
+from tests.cli.exposing import HOST, change, expose, files, folder, mapping
+from tests.config.published_lists import ONE, SEVERAL_SERVICES, SIX
 from tests.docs.pages import read_page
 from tests.pinned import unavailable
 

@@ -14,9 +14,10 @@ import pytest
 from docs import generate_cli
 from orchestrator.cli import main
 from orchestrator.status import fsm_dump
+from tests.cli.admin_sockets import serving, with_local_orchestrator
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, FakeSite
-from tests.cli.test_sources import serving, with_local_orchestrator
+from tests.cli.imports import HEAVY, loaded
 from tests.docs.pages import read_page
 
 
@@ -31,45 +32,6 @@ def python(code: str, **environment: str) -> subprocess.CompletedProcess[str]:
 def test_generated_cli_reference_is_up_to_date() -> None:
     for path, text in generate_cli.generated().items():
         assert path.read_text(encoding="utf-8") == text, f"{path.name} is stale: run `python docs/generate_cli.py`"
-
-
-HEAVY = (
-    "asyncio",
-    "cryptography",
-    "email",
-    "fsm.records",
-    "google.protobuf",
-    "grpc",
-    "importlib.metadata",
-    "kubernetes",
-    "msgspec",
-    "prometheus_client",
-    "pydantic",
-    "pyroute2",
-    "rich",
-    "structlog",
-    "transitions",
-)
-"""Each takes longer to load than the rest of the command."""
-
-LOADED = """
-import json, sys
-from pathlib import Path
-from orchestrator.cli.environment import Environment
-from orchestrator.cli.main import app
-folder = Path(sys.argv[1])
-try:
-    app(sys.argv[2:], obj=Environment(etc=folder, run=folder / "run"))
-finally:
-    print(json.dumps(sorted(sys.modules)), file=sys.stderr)
-"""
-
-
-def loaded(folder: Path, *words: str) -> tuple[str, set[str]]:
-    """What a command prints in a process of its own, and the modules that it loaded."""
-    command = [sys.executable, "-c", LOADED, str(folder), *words]
-    found = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
-    return found.stdout, set(json.loads(found.stderr))
 
 
 def test_help_imports_no_subcommand_or_heavy_module(tmp_path: Path) -> None:

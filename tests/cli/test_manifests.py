@@ -9,12 +9,9 @@ from typer.testing import CliRunner
 from fsm.records import EgressPolicySpec, Identity
 from orchestrator.cli.main import app
 from tests.cli.conftest import Run
+from tests.cli.exposing import POOL
 from tests.cli.fakes import KEYS, FakeSite
-from tests.config import texts
 from tests.config.texts import EDGE_GATEWAY
-
-POOL = texts.POOL.replace("    namespaces:\n      - ingress-system\n", "")
-"""The pool in the fake site's store."""
 
 
 def test_manifests_check_accepts_a_file_that_refers_to_another(bgplb: Run, tmp_path: Path) -> None:

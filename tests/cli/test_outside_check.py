@@ -10,8 +10,8 @@ from orchestrator.expose.progress import outcome
 from orchestrator.status.outside import UNPROVEN_NOTE
 from orchestrator.status.verdict import verdict, with_verdict
 from orchestrator.verify import outside
-from tests.cli.documents import edge, pool, site
-from tests.cli.test_document import pool_spec, status
+from tests.cli.documents import edge, pool, pool_spec, site
+from tests.cli.stored_site import status
 
 WEB = PortMapping("", "tcp", 443, 443, "192.0.2.1")
 ACKNOWLEDGED = [{"ids": ["blocked/edge-1/443/tcp"], "urgent": True, "until": "2031-01-01T00:00:00Z", "reason": "CDN"}]

@@ -13,9 +13,8 @@ from orchestrator.client.errors import BgplbError, ExitCode
 from orchestrator.client.pool_names import KnownPool, PublicPorts, resolve_pool
 from orchestrator.client.status import fetch_status
 from orchestrator.store.schema.records import decode
-from tests.cli.exposing import HOST, expose, pools
+from tests.cli.exposing import HOST, expose, folder, pools
 from tests.cli.fakes import KEYS, POOL
-from tests.cli.test_expose import folder
 
 __all__ = ["folder"]
 

@@ -13,8 +13,7 @@ from orchestrator.expose import site
 from orchestrator.expose.homes import Homes
 from orchestrator.manifests.folder import read_folder
 from orchestrator.manifests.loader import digest_of
-from tests.cli.exposing import HOST, expose, files, pools
-from tests.cli.test_expose import folder
+from tests.cli.exposing import HOST, expose, files, folder, pools
 from tests.host_step import HIDDEN
 
 __all__ = ["folder"]

@@ -4,56 +4,34 @@ import json
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
-from fsm.fence import AcceptedCommand
 from fsm.records import (
-    EdgePool,
-    EdgePoolReport,
-    EdgeReport,
     GatewayObservation,
     NodePoolReport,
     NodeReport,
-    Plan,
     Precondition,
 )
-from fsm.types import PROBE_UNFIT_AFTER
 from orchestrator.client import status as client_status
 from orchestrator.monitor import local_status
-from orchestrator.process.admin import Command
 from orchestrator.status import view
 from orchestrator.status.verdict import verdict
 from orchestrator.store.port import Refused
+from tests.cli.admin_sockets import (
+    DEAD,
+    ETCD_UNREACHABLE,
+    edge,
+    orchestrator,
+    replying,
+    serving,
+    with_local_orchestrator,
+)
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, POOL, FakeSite
-from tests.cli.stored_site import status
-from tests.cli.test_commands import serving
-
-UP = GatewayObservation("up", "passing", settled=True, new_connections="passing")
-DEAD = GatewayObservation("down", "failing", PROBE_UNFIT_AFTER)
-ETCD_UNREACHABLE = "etcd has not answered for 63 s"
-
-
-def replying(status: Any) -> dict[str, Command]:
-    """A fake daemon that sends this reply."""
-
-    async def tell(request: Mapping[str, Any]) -> object:
-        return status if request["cmd"] == "status" else local_status.dump(status)
-
-    return {"status": tell, "dump": tell}
-
-
-def edge(owner: GatewayObservation = UP, standby: GatewayObservation = UP) -> dict[str, Any]:
-    """What edge-1 shows. It has moved the pool from gw-a to gw-b by itself."""
-    command = EdgePool(("192.0.2.0/26",), "gw-b", 4, plan=(Plan("gw-a", 5, 4),))
-    held = {POOL: AcceptedCommand(command, 7, True, (Plan("gw-b", 4, 3),), DEAD)}
-    report = EdgePoolReport(4, "gw-b", True, True, executed_plan=4, outage_estimate_ms=151.4)
-    seen = EdgeReport("i", {"gw-a": standby, "gw-b": owner}, "up", 4)
-    return local_status.edge_status("edge-1", seen, {POOL: report}, held, [ETCD_UNREACHABLE])
 
 
 def test_status_without_etcd_on_an_edge_comes_from_its_agent(bgplb: Run, cli_site: FakeSite) -> None:
@@ -115,10 +93,6 @@ def test_status_with_restricted_etcd_access_uses_the_local_agent(
     assert "this host may read only its own data in etcd; source: " in result.stdout
 
 
-def orchestrator(on_stage: FakeSite, age_ms: int) -> dict[str, Any]:
-    return status(on_stage, age_ms=age_ms)
-
-
 def test_orchestrator_without_data_reports_an_error_not_an_empty_site(bgplb: Run, cli_site: FakeSite) -> None:
     cli_site.store.reachable = False
     socket = cli_site.environment.run / "orch-1.sock"
@@ -140,24 +114,6 @@ def test_status_prefers_the_freshest_source_and_stale_data_is_not_ok(bgplb: Run,
             assert json.loads(bgplb("status", "-o", "json").stdout)["machine"] == {"role": "edge", "name": "edge-1"}
             with serving(run / "orch-2.sock", replying(orchestrator(cli_site, 900))):
                 assert "machine" not in json.loads(bgplb("status", "-o", "json").stdout)
-
-
-@contextmanager
-def with_local_orchestrator(
-    on_stage: FakeSite, age_ms: int = 900, endpoint: str = "http://127.0.0.1:1", without: str = "", **store
-) -> Iterator[None]:
-    """Make the fake site look like the host of orch-1, which uses the store at `endpoint`."""
-
-    async def etcd(_request: Mapping[str, Any]) -> object:
-        return {"members": 1, "silent": []}
-
-    (on_stage.folder / "orchestrator.yaml").write_text(f"name: orch-1\netcd: {{endpoints: ['{endpoint}']}}\n")
-    document = orchestrator(on_stage, age_ms)
-    document["store"] |= store
-    commands = {**replying(document), "etcd": etcd}
-    commands.pop(without, None)
-    with serving(on_stage.environment.run / "orch-1.sock", commands):
-        yield
 
 
 def test_status_names_a_full_etcd_although_reads_still_work(bgplb, cli_site):

@@ -18,9 +18,8 @@ from orchestrator.manifests.forwarding import ForwardSpec, PortMappingSpec
 from orchestrator.manifests.groups import EdgeGatewayManifestSpec
 from orchestrator.manifests.outbound import OutboundSpec
 from orchestrator.manifests.pools import EIPPoolSpec, HealthCheckSpec
-from tests.cli.exposing import HOST, expose
+from tests.cli.exposing import HOST, expose, folder
 from tests.cli.fakes import KEYS
-from tests.cli.test_expose import folder
 
 __all__ = ["folder"]
 

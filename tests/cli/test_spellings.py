@@ -8,8 +8,7 @@ from orchestrator.expose import client_options
 from orchestrator.manifests import session_ranges
 from orchestrator.manifests.exposures import parse_port_list, parse_targets
 from orchestrator.manifests.list_files import parse_list, parse_ranges, prefixes
-from tests.cli.exposing import environment
-from tests.cli.test_expose import folder
+from tests.cli.exposing import environment, folder
 
 __all__ = ["folder"]
 

@@ -1,13 +1,11 @@
 """Traffic and tunnel reports in `bgplb status`: what is shown, what is unknown, and what is rejected."""
 
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
 from fsm.records import AgentRecord, EdgeGatewaySpec
-from fsm.records.telemetry import MAX_POOLS, FlowStats, PoolTraffic, TrafficReport, TunnelsReport, TunnelTelemetry
-from orchestrator.cli.status_tables import show_traffic, show_tunnels
+from fsm.records.telemetry import MAX_POOLS, FlowStats, PoolTraffic, TrafficReport, TunnelsReport
 from orchestrator.status.units import scaled
 from orchestrator.store.cache import StoreCache
 from orchestrator.store.port import Change
@@ -15,12 +13,11 @@ from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND
 from orchestrator.store.schema.records import decode, encode
 from tests.cli.fakes import KEYS, POOL, FakeSite
 from tests.cli.stored_site import status
+from tests.cli.telemetry_rows import EDGE_KEY, TUNNEL, TUNNELS_KEY, rows
 
 INBOUND = FlowStats(2_500_000, 2000, 30, 800_000, 80.5, 1.5)
 TRAFFIC = PoolTraffic(INBOUND, FlowStats(9000, 10, 0, 0, 0, 0))
 REPORT = TrafficReport(TRAFFIC, {POOL: TRAFFIC})
-TUNNEL = TunnelTelemetry(12.34, 0.5, 2.3, 75, "Established", "Up")
-EDGE_KEY, TUNNELS_KEY = KEYS.traffic("edge", "edge-1"), KEYS.tunnels("edge-1")
 
 
 @pytest.fixture
@@ -31,12 +28,6 @@ def reporting(cli_site: FakeSite) -> FakeSite:
     cli_site.put(KEYS.traffic("node", owner), TrafficReport(at_owner, {POOL: at_owner}))
     cli_site.put(TUNNELS_KEY, TunnelsReport({"gw-a": TUNNEL}))
     return cli_site
-
-
-def rows(found: dict[str, Any], capsys: pytest.CaptureFixture[str]) -> list[str]:
-    show_tunnels(found["edges"])
-    show_traffic(found)
-    return [" ".join(line.split()) for line in capsys.readouterr().out.splitlines()]
 
 
 def test_the_wide_status_has_traffic_and_tunnels(reporting: FakeSite, capsys: pytest.CaptureFixture[str]) -> None:

@@ -12,7 +12,7 @@ from orchestrator.cli.main import app
 from orchestrator.status.page import HistoryCache
 from tests.cli.fakes import KEYS, FakeSite
 from tests.cli.stored_site import status
-from tests.cli.test_telemetry import TUNNEL, TUNNELS_KEY, rows
+from tests.cli.telemetry_rows import TUNNEL, TUNNELS_KEY, rows
 
 MAIN, BACKUP, START_MS = "198.51.100.2", "203.0.113.77", 1_900_000_000_000
 

@@ -1,11 +1,8 @@
 """The decisions of `bgplb upgrade` that need no host: turns, etcd's versions, and which files stay."""
 
-import asyncio
 import os
-from contextlib import aclosing
 from dataclasses import replace
 from datetime import UTC, date, datetime
-from pathlib import Path
 from unittest.mock import AsyncMock
 
 import pytest
@@ -15,28 +12,17 @@ from orchestrator.build import Build
 from orchestrator.client.errors import BgplbError
 from orchestrator.config.etcd_service import BUNDLED, HOST
 from orchestrator.doctor.host import check_age
-from orchestrator.leader.upgrades import TurnResponder
 from orchestrator.site import install
 from orchestrator.site.description import ControlHost
-from orchestrator.site.environment import SetupEnv
 from orchestrator.site.etcd import env_file, restore
 from orchestrator.site.etcd import versions as etcd_versions
 from orchestrator.site.etcd.settings import member_environment
 from orchestrator.site.host_bundle import File
 from orchestrator.site.upgrade import builds
-from orchestrator.site.upgrade.turn import Turn
 from orchestrator.status.turns import Answer, answer, answer_key, ticket_key
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.port import Change, CreatedAt, KeyValue, Unavailable
-from orchestrator.store.schema.keys import Keys
-from tests.contract.store.fake import FakeEtcd
-
-KEYS = Keys()
-
-
-def status(word="OK", **versions):
-    agents = [{"role": role, "name": f"{role}-1", "version": version} for role, version in versions.items()]
-    return {"verdict": {"word": word, "text": "pool web is down"}, "agents": agents, "gateways": []}
+from orchestrator.store.port import Change, KeyValue, Unavailable
+from tests.cli.upgrade_site import KEYS, LeaderClock, status
 
 
 def ticket(role, name, revision, lease=1):
@@ -75,37 +61,6 @@ def test_an_owner_lets_a_waiting_standby_go_first_unless_it_has_begun():
     assert [answer(KEYS, each, queue, site).yields for each in (owner, standby)] == [True, False]
     assert not answer(KEYS, owner, [owner], site).missing
     assert not answer(KEYS, replace(owner, value=b""), queue, site).missing
-
-
-class LeaderClock:
-    """Each short sleep passes at once, and gives the leader a pass. Lease timers never fire."""
-
-    def __init__(self):
-        self.seconds, self.leads, self.etcd = 0.0, True, FakeEtcd(self)
-        self.responder = TurnResponder(
-            store=self.etcd.client(),
-            keys=KEYS,
-            clock=self,
-            stored=self.etcd.items.get,
-            status=lambda: asyncio.sleep(0, status()),
-            leads=lambda: self.leads,
-            guard=lambda: CreatedAt("none", 0),
-            lease=lambda: 0,
-        )
-
-    def now(self):
-        return self.seconds
-
-    async def sleep(self, seconds):
-        if seconds > 1:
-            await asyncio.Event().wait()
-        self.seconds += seconds
-        self.responder.on_changes(change for _, changes in self.etcd.log for change in changes)
-        await self.responder.run_pass()
-
-    def turn(self, name, role="node", socket=Path("/nonexistent")):
-        env = SetupEnv(clock=self, report=print, progress=print)
-        return aclosing(Turn(env, self.etcd.client(), KEYS, role, name, socket))
 
 
 async def test_a_gateway_waits_until_the_one_before_it_leaves_the_queue():

@@ -15,8 +15,8 @@ from orchestrator.site.upgrade.workflow import Options, run_steps
 from orchestrator.status.turns import Answer, SiteState, Unfinished, site_state
 from orchestrator.status.verdict import with_verdict
 from tests.cli.documents import edge, gateway, pool, site
-from tests.cli.test_upgrade import LeaderClock
-from tests.cli.test_verdict_exceptions import OFF, known
+from tests.cli.incidents import OFF, known
+from tests.cli.upgrade_site import LeaderClock
 
 GAME = pool(OFF, name="game")
 

@@ -6,20 +6,12 @@ from functools import partial
 
 import pytest
 
-from fsm.egress.view import route_id
 from fsm.records import (
-    Attachment,
     Condition,
-    EdgeReport,
     EgressPolicySpec,
-    EgressReport,
-    EgressRoute,
     GatewayObservation,
     LeaderStatus,
-    NetworkGatewaySpec,
-    PolicyTransition,
     PoolRecord,
-    TenantSlot,
 )
 from fsm.types import MANUAL, PROBE_UNFIT_AFTER
 from orchestrator.cli.status import REFRESH_INTERVAL_S
@@ -29,22 +21,7 @@ from orchestrator.status.verdict import verdict
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, POOL, FakeSite
 from tests.cli.stored_site import items, put_pool, status
-
-UP = GatewayObservation("up", "passing", settled=True, full_size="passing", new_connections="passing")
-DEAD = GatewayObservation("down", "failing", PROBE_UNFIT_AFTER)
-
-
-def set_observations(on_stage: FakeSite, **gateways: GatewayObservation) -> None:
-    """What the edge sees of gw-a and gw-b."""
-    words = {name.replace("_", "-"): word for name, word in gateways.items()}
-    on_stage.put(KEYS.host_report("edge", "edge-1"), EdgeReport("i", words, "up", 7))
-
-
-def lines(bgplb: Run, *words: str) -> list[str]:
-    """The output lines for an unhealthy site."""
-    result = bgplb("status", *words)
-    assert result.exit_code == 1
-    return result.stdout.splitlines()
+from tests.cli.verdicts import DEAD, UP, confirmed_policy, lines, set_observations
 
 
 def test_healthy_site_has_verdict_ok(bgplb: Run) -> None:
@@ -145,19 +122,6 @@ def test_verdict_of_stale_data_is_unknown(cli_site: FakeSite) -> None:
         "UNKNOWN",
         "As of 1 min 3 s ago: etcd does not answer; 1 of 1 pools served. If gw-a fails, gw-b takes over.",
     )
-
-
-def confirmed_policy(fake_site: FakeSite) -> EgressPolicySpec:
-    gateway = NetworkGatewaySpec("internet", POOL, "2001:db8:a1::/48", ("100.64.0.0/18",))
-    entry = PolicyTransition(1, "Installing", "ActiveHealthy", "RouteConfirmed", "", 1, gateway.name, POOL)
-    policy = EgressPolicySpec("team.web", "vpc-1", "lan", gateway.name, {"node-1": TenantSlot(0, "2001:db8:c1::")})
-    policy = replace(policy, state=entry.to_state, pool=POOL, history=(entry,))
-    route = route_id(policy.name, EgressRoute("vpc-1", "lan", gateway.locator, ("100.64.0.1/32",)))
-    report = EgressReport((Attachment("vpc-1", "lan", "2001:db8:c1::", route),))
-    fake_site.put(KEYS.spec("NetworkGateway", gateway.name), gateway)
-    fake_site.put(KEYS.spec("NetworkEgressPolicy", policy.name), policy)
-    fake_site.put(KEYS.observed("node", "node-1", "egress", "node"), report)
-    return policy
 
 
 def test_status_lists_orphaned_and_unattached_egress_policies(bgplb: Run, cli_site: FakeSite) -> None:

@@ -20,7 +20,7 @@ from tests.cli.documents import (
     ranked_reasons,
     site,
 )
-from tests.cli.test_incidents import CLOSED_PORT, SILENT, UP, both
+from tests.cli.incidents import CLOSED_PORT, SILENT, UP, both
 
 SILENT_ORCHESTRATOR = [{"name": "edge-1", "agent": "expired"}]
 DEAD_SERVER = [edge(agent="expired", dead=True)]

@@ -25,16 +25,11 @@ from tests.cli.documents import (
     pool,
     site,
 )
-
-OFF = condition("ServiceDown", reason="PassingNowhere")
+from tests.cli.incidents import OFF, known
 
 
 def game(*conditions, **fields):
     return pool(*conditions, name="game", optional=True, prefixes=[V6], **fields)
-
-
-def known(*ids):
-    return [{"ids": list(ids), "urgent": True, "until": "2027-02-01T10:00:00.000Z", "reason": "in repair"}]
 
 
 def silent_host(prefix, certain=False):

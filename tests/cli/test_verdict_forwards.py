@@ -11,8 +11,7 @@ from orchestrator.status.records import Reader
 from orchestrator.status.verdict import verdict
 from tests.cli.fakes import KEYS, POOL
 from tests.cli.stored_site import items, status
-from tests.cli.test_verdict import set_observations
-from tests.cli.test_verdict_tcp_probe import NO_TCP, change_spec
+from tests.cli.verdicts import NO_TCP, change_spec, set_observations
 
 
 def forward(on_stage, to, **settings):

@@ -4,15 +4,12 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import GatewayObservation, HealthCheck, NodePoolReport, PoolSpec
-from orchestrator.status.records import Reader
+from fsm.records import GatewayObservation, HealthCheck, NodePoolReport
 from orchestrator.status.verdict import verdict
 from tests.cli.conftest import Run
 from tests.cli.fakes import KEYS, POOL, FakeSite
-from tests.cli.stored_site import items, status
-from tests.cli.test_verdict import UP, lines, set_observations
-
-NO_TCP = replace(UP, new_connections="failing")
+from tests.cli.stored_site import status
+from tests.cli.verdicts import NO_TCP, UP, change_spec, lines, set_observations
 
 
 @pytest.mark.parametrize("result", ["failing", "unknown"], ids=["stopped passing", "never passed"])
@@ -26,11 +23,6 @@ def test_a_pool_is_not_counted_as_served_when_the_tcp_probe_fails_everywhere(
     summary, *rest = lines(bgplb)
     assert summary == f"UNKNOWN: {cause}; 1 of 1 pools unconfirmed, cannot confirm that clients can connect to {POOL}."
     assert f"{POOL}: {own}, and no healthCheck is known to pass" in [line.lstrip(" -") for line in rest]
-
-
-def change_spec(on_stage: FakeSite, **changes: object) -> None:
-    key = KEYS.spec("EIPPool", POOL)
-    on_stage.put(key, replace(Reader(items(on_stage), KEYS).one(key, PoolSpec), **changes))
 
 
 @pytest.mark.parametrize(("check", "word"), [("passing", "DEGRADED"), ("unknown", "UNKNOWN"), ("failing", "OUTAGE")])

@@ -17,11 +17,11 @@ from dataplane.host.namespace import in_namespace
 from dataplane.nft import inventory
 from fsm.records.cluster import Replacement
 from orchestrator.gateway.replacement import ETHERNET_HEADER
-from tests.cni.test_replacement import CLIENT, DEVICE, NODE, POD, PORT, SERVICE, Node
-from tests.cni.test_replacement import node as node
-from tests.cni.test_replacement import programs as programs
+from tests.cni.node import CLIENT, DEVICE, NODE, POD, PORT, SERVICE, Node, node, programs
 from tests.contract.kernel.conftest import inside, ip, socket_in
 from tests.contract.kernel.tunnel_path import MARK, MTU, wait_for_handshake
+
+__all__ = ["node", "programs"]
 
 pytestmark = pytest.mark.root
 

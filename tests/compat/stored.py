@@ -4,8 +4,10 @@ import json
 from dataclasses import dataclass
 from pathlib import Path
 
+from orchestrator.migrations.records import migrated
 from orchestrator.store.port import Put
 from orchestrator.store.schema.keys import Keys
+from orchestrator.store.schema.records import encode
 
 FOLDER = Path(__file__).with_name("sites")
 
@@ -30,3 +32,17 @@ class StoredSite:
 
 
 SITES = {path.stem: StoredSite(**json.loads(path.read_text())) for path in sorted(FOLDER.glob("*.json"))}
+
+
+def restricted(new, old):
+    """Return `new` without the fields that `old` lacks. A field that no record has any more must have been empty."""
+    if isinstance(old, dict):
+        new = {"unencrypted": [], "saved_shards": {}, "shards": {}} | new
+        return {key: restricted(new[key], inner) for key, inner in old.items()}
+    return [restricted(*pair) for pair in zip(new, old, strict=True)] if isinstance(old, list) else new
+
+
+def assert_whole(record, text):
+    """test_previous_release.py checks the steps of `migrated` against the code that wrote the disguises."""
+    stored = json.loads(migrated(text if isinstance(text, bytes) else text.encode()))
+    assert restricted(json.loads(encode(record)), stored) == stored

@@ -14,7 +14,7 @@ from orchestrator.site.backup.archive import unpack
 from orchestrator.store.schema.admission import admit
 from tests.compat.record_host import restore
 from tests.compat.releases import RELEASES
-from tests.compat.test_stored_data import assert_whole
+from tests.compat.stored import assert_whole
 from tests.compat.write_homes import HOST_FILE, KEYS
 
 STATE_FILES = {

@@ -23,28 +23,13 @@ from orchestrator.site.setup import container
 from orchestrator.site.shared.replicator import Replicator
 from orchestrator.site.shared.secret_files import Inbox, SecretSharing
 from orchestrator.store.known_members import KnownMembers
-from orchestrator.store.port import DeletePrefix, Put
-from tests.compat.record_host import read_tree, restore
-from tests.compat.releases import RELEASES
-from tests.compat.test_stored_data import assert_whole
+from orchestrator.store.port import DeletePrefix
+from tests.compat.host_files import ca_key, etc, store
+from tests.compat.record_host import read_tree
+from tests.compat.stored import assert_whole
 from tests.compat.write_host_files import TOKEN
 
-
-@pytest.fixture(params=list(RELEASES)[list(RELEASES).index("0.5.0") :])
-def etc(request, tmp_path):
-    restore(request.param, tmp_path)
-    return tmp_path / "etc"
-
-
-@pytest.fixture
-def ca_key(etc):
-    return (etc / "site/pki/ca.key").read_bytes()
-
-
-@pytest.fixture
-async def store(etc, plane):
-    plane.server.commit([Put(path.name.replace("%", "/"), path.read_bytes()) for path in etc.parent.glob("store/*")])
-    return plane.server.client()
+__all__ = ["ca_key", "etc", "store"]
 
 
 async def test_the_roster_is_verified_and_agrees_with_the_servers_files(etc, store, ca_key):

@@ -17,8 +17,7 @@ from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import RecordError, decode, encode
 from orchestrator.version import build_version
 from tests.compat.releases import RELEASES, unpack
-from tests.compat.stored import SITES
-from tests.compat.test_stored_data import restricted
+from tests.compat.stored import SITES, restricted
 
 KEYS = Keys()
 OPEN = PortMapping("", "tcp", 80, 80, "10.79.0.1")

@@ -26,7 +26,7 @@ from orchestrator.store.schema.admission import admit, admit_as
 from orchestrator.store.schema.records import decode
 from tests.compat.record_host import restore
 from tests.compat.releases import RELEASES
-from tests.compat.test_stored_data import assert_whole
+from tests.compat.stored import assert_whole
 from tests.compat.write_records import KEYS, SecretFiles
 
 

@@ -9,7 +9,7 @@ from orchestrator.notify import receivers
 from orchestrator.notify.state import Recipient, State
 from orchestrator.process import state_file
 from tests.compat.releases import install
-from tests.compat.test_stored_data import assert_whole
+from tests.compat.stored import assert_whole
 
 WRITE_FILES = """
 import sys

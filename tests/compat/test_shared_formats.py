@@ -25,13 +25,14 @@ from orchestrator.site.servers.roster import KEY, StoredRoster
 from orchestrator.site.shared.replicator import Replicator, Signer
 from orchestrator.site.shared.secret_files import VERSIONS_FILE, Inbox, SecretSharing, Version
 from orchestrator.store.port import Refused
+from tests.compat.host_files import ca_key, etc, store
 from tests.compat.record_host import read_tree
 from tests.compat.releases import PREVIOUS, unpack
-from tests.compat.test_host_files import ca_key, etc, store  # noqa: F401 - fixtures
 from tests.compat.write_host_files import TOKEN
 from tests.notify.sharing_site import RECEIVERS, Server, exchange
 
-# ruff: noqa: F811
+__all__ = ["ca_key", "etc", "store"]
+
 LATER = {"schema": 2, "servers": 1, "files": 1, "tokens": 1, "ledgers": 1}
 REFUSAL = "schema 2 is unknown here, this version reads schema 1; update bgplb"
 MANIFEST = "manifests/gateways.yaml"

@@ -16,7 +16,6 @@ from orchestrator.egress.state import EgressState
 from orchestrator.gateway.state import NodeState
 from orchestrator.manifests.folder import read_folder
 from orchestrator.migrations.edge_journal import migrated_delta, migrated_snapshot
-from orchestrator.migrations.records import migrated
 from orchestrator.migrations.store import NO_GROUP, legacy_config_owner
 from orchestrator.process.state_file import parse
 from orchestrator.store.identity.generation import FORMAT, SavedIdentity
@@ -25,7 +24,7 @@ from orchestrator.store.schema.admission import admit, admit_as
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import decode, encode
 from tests.compat.releases import RELEASES
-from tests.compat.stored import SITES
+from tests.compat.stored import SITES, assert_whole
 from tests.contract.store.fake import FakeStore
 
 KEYS = Keys()
@@ -34,20 +33,6 @@ LEGACY = {key: agent for key in OLDEST.store if (agent := legacy_config_owner(KE
 STATE_FILES = {"edge.json": EdgeState, "node.json": NodeState, "egress.json": EgressState, "store.json": SavedIdentity}
 TELEMETRY = {"traffic": TrafficReport, "tunnels": TunnelsReport, "clients": ClientsReport}
 each_site = pytest.mark.parametrize("site", SITES.values(), ids=SITES)
-
-
-def restricted(new, old):
-    """Return `new` without the fields that `old` lacks. A field that no record has any more must have been empty."""
-    if isinstance(old, dict):
-        new = {"unencrypted": [], "saved_shards": {}, "shards": {}} | new
-        return {key: restricted(new[key], inner) for key, inner in old.items()}
-    return [restricted(*pair) for pair in zip(new, old, strict=True)] if isinstance(old, list) else new
-
-
-def assert_whole(record, text):
-    """test_previous_release.py checks the steps of `migrated` against the code that wrote the disguises."""
-    stored = json.loads(migrated(text if isinstance(text, bytes) else text.encode()))
-    assert restricted(json.loads(encode(record)), stored) == stored
 
 
 def stored_format(plane):

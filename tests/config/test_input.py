@@ -17,7 +17,7 @@ from orchestrator.manifests.example import example_manifests
 from orchestrator.manifests.loader import read_intent
 from orchestrator.manifests.skipped import objects_in
 from tests.config.forms import ADDRESSES, FORMS, PLAIN, SERVICE, with_addresses
-from tests.config.test_intent import read, refusal
+from tests.config.manifests import read, refusal
 from tests.config.texts import EDGE_GATEWAY, POOL
 
 ROLES = ("orchestrator", "edge-agent", "node-agent", "cli", "site")

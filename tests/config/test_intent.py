@@ -1,29 +1,11 @@
 """A manifest folder is accepted or rejected as a whole, with exact error messages."""
 
-from collections.abc import Mapping
-
 import pytest
 
 from fsm.records import EdgeGatewaySpec, EdgeSpec, LabelRequirement, PoolSpec
-from orchestrator.manifests.loader import Intent, read_intent
+from tests.config.manifests import GROUP, read, refusal
 from tests.config.refusals import FIRST, GROUPS, ONE
 from tests.config.texts import EDGE_GATEWAY, ONE_EDGE, POOL, edges_text
-
-GROUP = "EdgeGateway/edge-gateway"
-
-
-def read(files: Mapping[str, str], lease_ttl_ms: int = 3000) -> Intent:
-    """Parse manifest texts into an intent."""
-    return read_intent({name: text.encode() for name, text in files.items()}, "/etc/intent", lease_ttl_ms)
-
-
-def refusal(files: Mapping[str, str]) -> list[str]:
-    """The reported errors. A rejected folder yields no objects."""
-    intent = read(files)
-    assert not intent.ok
-    assert intent.pools == ()
-    assert intent.edge_gateways == ()
-    return [str(problem) for problem in intent.problems]
 
 
 def test_example_pool_and_edge_gateway_manifests_are_accepted() -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
+from tests.config.manifests import GROUP, read, refusal
 from tests.config.refusals import FIRST
-from tests.config.test_intent import GROUP, read, refusal
 from tests.config.texts import BOTH, EDGE_GATEWAY, POOL
 
 

@@ -9,7 +9,7 @@ import pytest
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.pod import NodeFiles, node_config
 from orchestrator.config.problems import ConfigError
-from tests.config.test_egress import FABRIC
+from tests.config.egress_texts import FABRIC
 
 OWN = {"locator": FABRIC["locator"]}
 SHARED = {name: value for name, value in FABRIC.items() if name not in OWN}

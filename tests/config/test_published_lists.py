@@ -5,40 +5,8 @@ import json
 import pytest
 
 from orchestrator.manifests.list_files import prefixes, read_list
+from tests.config.published_lists import ALL, ONE, SEVERAL_SERVICES, SIX, TWO
 
-ONE, TWO, SIX = ALL = ["192.0.2.0/25", "198.51.100.0/24", "2001:db8::/48"]
-
-
-def aws(key, prefix, service):
-    return {key: prefix, "region": "xx-east-1", "service": service, "network_border_group": "xx-east-1"}
-
-
-def azure(name, *ranges):
-    return {"name": name, "id": name, "properties": {"regionId": 0, "platform": "Azure", "addressPrefixes": ranges}}
-
-
-ORIGIN = "CLOUDFRONT_ORIGIN_FACING"
-SEVERAL_SERVICES = {
-    "AWS": {
-        "syncToken": "1",
-        "prefixes": [aws("ip_prefix", ONE, ORIGIN), aws("ip_prefix", TWO, "EC2"), aws("ip_prefix", ONE, "AMAZON")],
-        "ipv6_prefixes": [aws("ipv6_prefix", SIX, ORIGIN)],
-    },
-    "Azure": {"cloud": "Public", "values": [azure("AzureCloud", TWO), azure("AzureFrontDoor.Backend", ONE, SIX)]},
-    "GitHub": {"ssh_keys": ["ssh-ed25519 AAAA"], "hooks": [ONE, SIX], "actions": [TWO], "domains": {"web": ["a.test"]}},
-    "Oracle": {
-        "last_updated_timestamp": "2027-01-01T07:13:25.457838",
-        "regions": [
-            {"region": "xx-1", "cidrs": [{"cidr": TWO, "tags": ["OCI"]}]},
-            {
-                "region": "xx-2",
-                "cidrs": [{"cidr": ONE, "tags": ["OSN", "OBJECT_STORAGE"]}],
-                "ipv6_cidrs": [{"cidr": SIX, "tags": ["OSN", "OBJECT_STORAGE"]}],
-            },
-        ],
-    },
-}
-"""The service of the manual's example has ONE and SIX."""
 NODES = [{"range": each, "gre": "203.0.113.12", "hostname": "a.test", "latitude": "52.1"} for each in ALL]
 ONE_SERVICE = {
     "Google": {

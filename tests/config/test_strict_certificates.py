@@ -28,8 +28,8 @@ from orchestrator.site.join import client as join
 from orchestrator.store.etcd import ports
 from orchestrator.store.etcd_faults import tls_fault
 from tests.notify.mail_server import SmtpReceiver
+from tests.notify.messages import HOSTILE, mail_url
 from tests.notify.receivers import HttpReceiver
-from tests.notify.test_sender import HOSTILE, mail_url
 
 
 def test_issued_certificates_pass_strict_mutual_tls_verification(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from orchestrator.egress import state as egress_state
 from orchestrator.manifests.egress import NetworkEgressPolicyManifestSpec
 from orchestrator.store.schema import admission
 from orchestrator.store.schema.records import encode
-from tests.config.test_egress import LAN, read
+from tests.config.egress_texts import LAN, read
 
 UPPER = LAN | {"vpc": "0jU3kLm9Zx", "name": "4Gf"}
 LOWER = {"vpc": "0ju3klm9zx", "name": "4Gf", "interface": "tenant2", "vrf": "vrf2", "table": 1002}

@@ -6,27 +6,10 @@ import pytest
 
 from orchestrator.client.errors import ExitCode
 from orchestrator.expose.folder import Folder
-from orchestrator.manifests.manifests import API_VERSION, EIPPool
+from orchestrator.manifests.manifests import EIPPool
 from tests.destructive.host import fail, refused, write
+from tests.destructive.manifests import GROUP, exposure
 
-
-def manifest(kind, name, **spec):
-    return {"apiVersion": API_VERSION, "kind": kind, "metadata": {"name": name}, "spec": spec}
-
-
-def exposure(name, address, port):
-    mapping = {"protocol": "TCP", "port": port, "to": address}
-    ports = {"portMappings": [mapping], "forwards": [mapping | {"address": address, "to": "192.168.1.20"}]}
-    return manifest("EIPPool", name, gatewayRef="group", addresses=[f"{address}/32"], **ports)
-
-
-GROUP = manifest(
-    "EdgeGateway",
-    "group",
-    edges=[{"name": "a", "endpoint": "192.0.2.1", "asn": 64512}],
-    gateways=["gw"],
-    gatewayASN=64513,
-)
 FILES = {"group": GROUP, "web": exposure("web", "10.79.0.1", 80), "mail": exposure("mail", "10.79.0.2", 587)}
 
 

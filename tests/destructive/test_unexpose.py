@@ -12,7 +12,7 @@ from orchestrator.expose.removal import Selector
 from orchestrator.manifests.exposures import Ports
 from orchestrator.site.servers.edges import remove_edges
 from tests.destructive.host import refused, write
-from tests.destructive.test_manifest_files import GROUP, exposure, manifest
+from tests.destructive.manifests import GROUP, exposure, manifest
 
 LAN, NAS = "192.168.1.0/25", "192.168.1.200/32"
 

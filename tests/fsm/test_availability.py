@@ -6,7 +6,6 @@ from itertools import pairwise
 import pytest
 
 from fsm.health.availability import blocks, health_for_pool, is_observed, kubernetes_conditions, path_conditions
-from fsm.health.gateway import GatewayView
 from fsm.health.served import availability, availability_of, doubt_about, overall_state, placed_shards
 from fsm.records import (
     Condition,
@@ -16,15 +15,14 @@ from fsm.records import (
     NodePoolReport,
     PathFault,
     PoolRecord,
-    PoolSpec,
 )
 from fsm.records.cluster import LocalService, PoolServices, PortClaim
 from fsm.records.forwarding import Forward, PortMapping, digest
 from fsm.records.outbound import Outbound, SourceNat
 from fsm.records.service_probes import ServiceProbeResult
 from fsm.types import Health, NotReady
+from tests.fsm.exposed_ports import SPEC, gateway
 
-SPEC = PoolSpec("web", "", ("192.0.2.0/26",), "group")
 MAPPING = PortMapping("", "tcp", 443, 443, "192.0.2.1")
 MAPPED = replace(SPEC, port_mappings=(MAPPING,))
 FILTERED = replace(SPEC, port_mappings=(replace(MAPPING, sources=("198.51.100.0/24",)),))
@@ -34,12 +32,6 @@ DROPS, ELSEWHERE = PathFault("dropped", "it drops"), PathFault("dropped", "it dr
 DECLINED = PathFault("in-use", MAPPING.decline_message("in use"), ("192.0.2.1/32",), mapping=MAPPING.label)
 REFUSED = PathFault("rules-refused", "the kernel refuses the rules", ("192.0.2.1/32",), certain=False)
 EDGES = ("edge-1", "edge-2")
-
-
-def gateway(name="gw-a", **fields):
-    return replace(
-        GatewayView(name, Health.HEALTHY, ready=True, usable=True, reachable=True, heartbeat_fresh=True), **fields
-    )
 
 
 @pytest.mark.parametrize(

@@ -7,12 +7,9 @@ import pytest
 from fsm.health.cluster import NO_KUBE_PROXY
 from fsm.health.features import Requirements, filter_snapshot
 from fsm.health.gateway import HealthSnapshot, Liveness, assess_gateway
-from fsm.records.cluster import ClusterReport, PodTarget
-from fsm.types import Health, Heartbeat
-from tests.fsm.test_health import FRESH_LIVENESS, GROUP, NODE, world
-
-A, B, W, W2, W6 = "10.244.1.5", "10.244.2.5", "10.244.3.5", "10.244.3.6", "fd10:244:0:3::5"
-NODES = {A: "gw-a", B: "gw-b", W: "worker", W2: "worker", W6: "worker"}
+from fsm.records.cluster import ClusterReport
+from fsm.types import Heartbeat
+from tests.fsm.cluster_health import FRESH_LIVENESS, GROUP, NODE, W2, W6, A, B, W, impaired, world
 
 
 def reports(*reached: str, missed: tuple[str, ...] = (), expected: bool = True) -> ClusterReport:
@@ -21,14 +18,6 @@ def reports(*reached: str, missed: tuple[str, ...] = (), expected: bool = True) 
 
 def site(a: ClusterReport | None, b: ClusterReport | None, **changes: object) -> HealthSnapshot:
     return world(node_reports={"gw-a": replace(NODE, cluster=a), "gw-b": replace(NODE, cluster=b)}, **changes)
-
-
-def impaired(of: HealthSnapshot, *pods: str) -> dict[str, tuple[str, ...]]:
-    group = replace(GROUP, pods=tuple(PodTarget(pod, NODES[pod]) for pod in pods))
-    views = [assess_gateway(name, group, of) for name in ("gw-a", "gw-b")]
-    for view in (view for view in views if view.impairments):
-        assert (view.health, view.ready, view.reachable) == (Health.IMPAIRED, False, True), "still a last resort"
-    return {view.name: view.impairments for view in views if view.impairments}
 
 
 CASES = {

@@ -4,7 +4,7 @@ from itertools import pairwise
 
 from fsm.pool.core import resume
 from fsm.types import Instant, PoolState
-from tests.fsm.test_moves import THREE
+from tests.fsm.moving import THREE
 from tests.fsm.world import ModelWorld, settled
 
 S = PoolState

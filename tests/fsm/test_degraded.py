@@ -3,8 +3,8 @@
 import pytest
 
 from fsm.pool.events import PoolEvent
-from tests.fsm.test_moves import conditions
-from tests.fsm.test_plans import chain, entries
+from tests.fsm.moving import conditions
+from tests.fsm.plans import chain, entries
 from tests.fsm.world import ModelWorld, settled
 
 E = PoolEvent

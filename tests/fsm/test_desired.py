@@ -20,7 +20,7 @@ from fsm.records.finishing import DetourTerms
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.types import MAX_EDGES, MAX_GATEWAYS, PoolState
 from orchestrator.agent.tunnel_ends import probe_source, probe_source_ipv6
-from tests.fsm.test_table import record_in
+from tests.fsm.records import record_in
 from tests.fsm.world import PREFIXES, ModelWorld, settled
 
 S = PoolState

@@ -8,6 +8,7 @@ from fsm.health.gateway import GatewayView, HealthSnapshot, Liveness, assess, as
 from fsm.records import AgentRecord, EdgeReport, GatewayDrain, GatewayObservation, NodeReport, Precondition
 from fsm.types import PROBE_UNFIT_AFTER, Health, Heartbeat, Probe, Session
 from orchestrator.monitor.local_status import edge_status
+from tests.fsm.cluster_health import FRESH_LIVENESS, GOOD, GROUP, NODE, world
 from tests.fsm.world import ModelWorld
 
 J = Health
@@ -84,23 +85,8 @@ def test_health_from_several_edges_combines_in_any_order(words: list[Health], ju
 
 # ---- one gateway in a world --------------------------------------------------------------------------------------
 
-GOOD = GatewayObservation("up", "passing", 0, True, "passing")
-NODE = NodeReport("1", True, lan_targets=1, lan_reached=1, lan_answering=("10.10.0.13",))
 LAN_LOST = {"lan_reached": 0, "lan_answering": (), "lan_missed": ("10.10.0.13",)}
-FRESH_LIVENESS = Liveness(Heartbeat.FRESH, 0.1, 0.0, AgentRecord("x", "node", "1", "1"))
 LOCATED = AgentRecord("gw-a", "node", "1", "1", lan_address="10.10.0.11")
-GROUP = ModelWorld().group
-
-
-def world(**changes: object) -> HealthSnapshot:
-    """Both gateways good, as one edge sees them."""
-    whole = HealthSnapshot(
-        edges={"edge-1": FRESH_LIVENESS},
-        nodes={"gw-a": FRESH_LIVENESS, "gw-b": FRESH_LIVENESS},
-        edge_reports={"edge-1": EdgeReport("1", {"gw-a": GOOD, "gw-b": GOOD}, "up")},
-        node_reports={"gw-a": NODE, "gw-b": NODE},
-    )
-    return replace(whole, **changes)  # type: ignore[arg-type]
 
 
 def edge_reports_with(**changes: object) -> dict[str, EdgeReport]:

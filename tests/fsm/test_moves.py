@@ -6,17 +6,10 @@ import pytest
 
 from fsm.pool.evaluate import next_event
 from fsm.pool.events import Event, PoolEvent
-from fsm.types import PoolState
-from tests.fsm.world import ModelWorld, settled
+from tests.fsm.moving import THREE, UNPLANNED, S, advance, conditions, reach, stall_gateways
+from tests.fsm.world import settled
 
-S = PoolState
-UNPLANNED = [S.FAILURE_DETECTED, S.WITHDRAWN, S.PEER_UPDATED, S.STANDBY_ADVERTISING, S.ACTIVE_HEALTHY]
 PLANNED = [S.DRAINING, S.PEER_UPDATED, S.STANDBY_ADVERTISING, S.ACTIVE_HEALTHY]
-THREE = ("gw-a", "gw-b", "gw-c")
-
-
-def conditions(world: ModelWorld) -> set[str]:
-    return {c.type for c in world.machine.conditions}
 
 
 def test_one_edge_report_advances_a_failover_through_several_states() -> None:
@@ -40,22 +33,6 @@ def test_failover_completes_even_if_the_old_owner_returns_midway(state: str) -> 
     world.power_on("gw-a")
     world.run(5)
     assert world.state == S.ACTIVE_HEALTHY and world.machine.owner == "gw-b"
-
-
-def advance(world: ModelWorld, state: str) -> None:
-    """Let leader and agents take turns until the machine is in that state, and no further."""
-    for _ in range(12):
-        world.reconcile()
-        if world.state == state:
-            return
-        world.run_agents()
-    raise AssertionError(f"{state} was not reached: {world.states()}")
-
-
-def stall_gateways(world: ModelWorld) -> None:
-    """Stop automatic confirmations, so that the pool advances one state at a time."""
-    for gateway in world.gateways.values():
-        gateway.applies_commands = False
 
 
 # ---- preempt -----------------------------------------------------------------------------------------------------
@@ -200,19 +177,6 @@ def test_failover_takes_the_next_candidate_when_its_target_dies(state: str) -> N
     assert world.machine.epoch == 3, "the second plan's number: it names this very gateway"
     was = "gw-a" if half_way else "gw-b"
     assert (world.machine.last_move["from"], world.machine.last_move["to"]) == (was, "gw-c")
-
-
-def reach(world: ModelWorld, state: str) -> None:
-    """Like `advance`, but hide announcements, so that the same pass does not leave StandbyAdvertising."""
-    for _ in range(12):
-        world.reconcile()
-        if world.state == state:
-            return
-        world.run_agents()
-        for gateway in world.gateways.values():
-            gateway.announcing = set()
-        world.tick(0)
-    raise AssertionError(f"{state} was not reached: {world.states()}")
 
 
 @pytest.mark.parametrize("state", [S.FAILURE_DETECTED, S.WITHDRAWN, S.PEER_UPDATED])

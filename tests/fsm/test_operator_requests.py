@@ -10,27 +10,10 @@ from fsm.pool.events import Event, PoolEvent
 from fsm.records import EdgePool
 from fsm.types import PoolState
 from tests.fsm.fencing import accept
-from tests.fsm.test_moves import advance, conditions, reach, stall_gateways
+from tests.fsm.moving import advance, conditions, held, idle, pending, reach, stall_gateways, stranded
 from tests.fsm.world import ModelWorld, settled
 
 S, E = PoolState, PoolEvent
-
-
-def pending() -> ModelWorld:
-    world = ModelWorld()
-    for name in world.gateways:
-        world.power_on(name)
-    world.run()
-    return world
-
-
-def stranded() -> ModelWorld:
-    world = settled()
-    world.power_cut("gw-b")
-    world.run(4)
-    world.power_cut("gw-a")
-    world.run(1)
-    return world
 
 
 def moving(state: str) -> Callable[[], ModelWorld]:
@@ -59,20 +42,6 @@ def draining(switched: bool) -> Callable[[], ModelWorld]:
         return world
 
     return make
-
-
-def held() -> ModelWorld:
-    world = settled()
-    world.hold()
-    world.run()
-    return world
-
-
-def idle() -> ModelWorld:
-    world = settled()
-    world.spec = replace(world.spec, empty=True)
-    world.reconcile()
-    return world
 
 
 WORLDS: dict[str, Callable[[], ModelWorld]] = {

@@ -9,43 +9,18 @@ from fsm.invariants import check_epoch_owners
 from fsm.keys import CounterKey
 from fsm.pool.actions import MAX_RECORDED_PLANS
 from fsm.pool.core import handle
-from fsm.pool.desired import EDGE, pool_desired
+from fsm.pool.desired import pool_desired
 from fsm.pool.evaluate import next_event
 from fsm.pool.events import Event, PoolEvent
 from fsm.pool.selection import PLAN_CHAIN_LENGTH
-from fsm.records import EdgePool, HistoryEntry, Plan
+from fsm.records import Plan
 from fsm.types import PoolState
-from tests.fsm.test_moves import UNPLANNED, conditions
+from tests.fsm.moving import UNPLANNED, conditions
+from tests.fsm.plans import THREE, assert_converged, chain, edge_plans, entries
 from tests.fsm.world import POOL, ModelWorld, settled
 
 S, E = PoolState, PoolEvent
-THREE = ("gw-a", "gw-b", "gw-c")
 FOUR = (*THREE, "gw-d")
-
-
-def chain(world: ModelWorld) -> list[tuple[str, int, int]]:
-    """The record's plans as (target, epoch, base epoch)."""
-    return [(plan.target, plan.epoch, plan.base) for plan in world.machine.plan]
-
-
-def edge_plans(world: ModelWorld, edge: str = "edge-1") -> tuple[Plan, ...]:
-    """The plans sent to the edge."""
-    command = world.desired[EDGE, edge]
-    assert isinstance(command, EdgePool)
-    return command.plan
-
-
-def entries(world: ModelWorld, name: PoolEvent) -> list[HistoryEntry]:
-    return [entry for entry in world.history if entry.event == name]
-
-
-def assert_converged(world: ModelWorld) -> None:
-    """Assert that the record matches the edge, and that no invariant was violated."""
-    report = world.edges["edge-1"].report
-    assert report is not None and report.executed_plan is None
-    assert (report.epoch, report.owner) == (world.machine.epoch, world.machine.owner)
-    assert world.edges["edge-1"].routed_to == world.machine.owner
-    assert world.violations() == []
 
 
 # ---- arming ------------------------------------------------------------------------------------------------------

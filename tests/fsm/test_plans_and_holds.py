@@ -3,8 +3,8 @@
 from dataclasses import replace
 
 from fsm.types import PoolState
-from tests.fsm.test_moves import conditions
-from tests.fsm.test_plans import THREE, assert_converged, chain, edge_plans
+from tests.fsm.moving import conditions
+from tests.fsm.plans import THREE, assert_converged, chain, edge_plans
 from tests.fsm.world import settled
 
 S = PoolState

@@ -9,19 +9,7 @@ from fsm.egress.view import InnerAddressAllocator
 from fsm.keys import DesiredKey
 from fsm.records import EgressRoute, GatewayEgress, TenantSlot
 from fsm.records.egress import PathProbe, PathResult, ProbedGateway
-from tests.fsm.test_policy_reconcile import (
-    ACTIVE,
-    GATEWAY,
-    MANIFEST,
-    POOL,
-    RETIRED,
-    ROUTE,
-    SID,
-    TERMINATING,
-    node,
-    settled,
-    view,
-)
+from tests.fsm.policies import ACTIVE, GATEWAY, MANIFEST, POOL, RETIRED, ROUTE, SID, TERMINATING, node, settled, view
 
 V4, BOTH = [False], [False, True]
 ROOMY = replace(GATEWAY, inner=("100.64.0.0/28", "fd64::/64"))

@@ -9,7 +9,7 @@ from fsm.pool.core import handle
 from fsm.pool.events import Event, PoolEvent
 from fsm.records import PoolRecord
 from fsm.types import PoolState
-from tests.fsm.test_operator_requests import held, idle, pending, stranded
+from tests.fsm.moving import held, idle, pending, stranded
 from tests.fsm.world import POOL, ModelWorld, settled
 
 S = PoolState

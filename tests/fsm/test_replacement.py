@@ -6,9 +6,8 @@ import pytest
 
 from fsm.health.replacement import limit_conditions, limits_of_service
 from fsm.records.cluster import ClusterReport, ReplacementReport
-from tests.fsm.test_cluster import impaired
-from tests.fsm.test_health import NODE, world
-from tests.kubernetes.test_pool_services import SHARED, SHOP, WEB, Leader, service
+from tests.fsm.cluster_health import NODE, impaired, world
+from tests.kubernetes.pool_services import SHARED, SHOP, WEB, Leader, service
 
 
 def node(plugin: str, attached: bool | None, *, kube_proxy: bool = False):

@@ -13,30 +13,15 @@ from fsm.pool.effects import Write
 from fsm.pool.events import Event, PoolEvent
 from fsm.pool.states import STATES
 from fsm.pool.table import DEADLINES_MS, FORMER_OWNER_EVENTS, IGNORES, POOL, ROWS
-from fsm.records import Plan, PoolRecord
+from fsm.records import Plan
 from fsm.records.finishing import Finishing
 from fsm.table import Ignore, Row, State, Table, TableError
 from fsm.types import Instant, PoolState
+from tests.fsm.records import BASE, E, S, record_in
 
-S, E = PoolState, PoolEvent
 NOW = Instant(1000.0, 1_700_000_000_000)
 COUNTER = 7
 MACHINE = MachineKey("pool", "web")
-
-BASE = PoolRecord(
-    "web", S.ACTIVE_HEALTHY, owner="gw-a", epoch=5, base_epoch=3, leader="o-1", plan=(Plan("gw-b", 6, 5),)
-)
-
-
-def record_in(state: str) -> PoolRecord:
-    """A valid record in that state."""
-    if state == S.PENDING:
-        return replace(BASE, state=state, owner=None, epoch=0, base_epoch=0, plan=())
-    if state in (S.FAILURE_DETECTED, S.WITHDRAWN, S.DRAINING):
-        return replace(BASE, state=state, target="gw-b", plan=())
-    if state == S.HELD:
-        return replace(BASE, state=state, held_from=S.ACTIVE_HEALTHY)
-    return replace(BASE, state=state)
 
 
 PLAN = BASE.plan

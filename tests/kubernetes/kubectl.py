@@ -36,6 +36,27 @@ GROUP = {
     "gatewayASN": 64513,
 }
 WEB = {"aggregate": "192.0.2.0/24", "addresses": ["192.0.2.0/26"], "gatewayRef": "group"}
+SERVICE = """\
+apiVersion: v1
+kind: Service
+metadata:
+  name: public-ingress
+  namespace: ingress-system
+  annotations:
+    networking.example.net/eip-pool: external-ip-pool-1
+    metallb.io/loadBalancerIPs: 192.0.2.10
+spec:
+  type: LoadBalancer
+  loadBalancerClass: metallb.io/metallb
+  externalTrafficPolicy: Cluster
+  selector:
+    app: public-ingress
+  ports:
+    - name: https
+      protocol: TCP
+      port: 443
+      targetPort: 8443
+"""
 
 
 class Operator:

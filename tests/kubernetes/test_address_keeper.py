@@ -6,28 +6,17 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from fsm.records import PoolSpec, Reservation
-from orchestrator.kube.api.resources import BasicMetadata
+from fsm.records import Reservation
 from orchestrator.kube.metallb.address_ranges import listed_last
 from orchestrator.kube.services.address_keeper import MAX_STATUS_WRITES, AddressKeeper
 from orchestrator.kube.services.allocation import ANNOTATE, REWRITE_PAUSE_S, PoolLookup, Rewrites, ServiceController
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.retention import ReleasedAddresses
-from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, Service
+from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION
 from orchestrator.kube.services.service_annotations import pending_reason
 from orchestrator.kube.status.service_patches import for_service
 from tests.agents.fakes import RealClock
-from tests.kubernetes.test_services import using
-
-POOL = PoolSpec("web", "192.0.2.0/24", ("192.0.2.0/29",), "group")
-OLD, NEW = "192.0.2.0", "192.0.2.1"
-PREFER = {"versions": (4, 6), "prefers_dual": True}
-UDP, TCP = ({"sharing": 1, "ports": ((protocol, 53),)} for protocol in ("udp", "tcp"))
-
-
-def service(name="shop", has="", pin="", **fields):
-    fields |= {"asked": (pin,), "ours": frozenset({ADDRESSES_ANNOTATION})} if pin else {}
-    return Service(BasicMetadata(name, "shops", name), "web", "web", addresses=frozenset(has.split()), **fields)
+from tests.kubernetes.services import NEW, OLD, POOL, PREFER, TCP, UDP, service, using
 
 
 def keeper_of(*services, pool=POOL, served=True):

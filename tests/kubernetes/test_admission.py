@@ -10,12 +10,11 @@ import pytest
 import yaml
 
 from orchestrator.manifests.pools import MAX_ENTRIES
-from tests.config.texts import EDGE_GATEWAY, POOL
+from tests.config.texts import EDGE_GATEWAY
+from tests.kubernetes.admitted_objects import LABELLED, OURS, THEIRS, advertisement, pool, refusal, service
 from tests.kubernetes.chart import objects
 from tests.kubernetes.cluster import ControlPlane, Refused
 from tests.waiting import until
-
-OURS, THEIRS = "networking.example.net/eip-pool", "metallb.io/address-pool"
 
 
 @pytest.fixture(scope="module")
@@ -42,31 +41,6 @@ def guarded(api: ControlPlane) -> Iterator[ControlPlane]:
     api.kubectl("delete", "--ignore-not-found", "-f", "-", given=yaml.safe_dump_all(policies))
     api.kubectl("delete", "eip", "adm-pool")
     api.kubectl("delete", "--wait=false", "namespace", "adm-web", "adm-db")
-
-
-def pool(name: str, *addresses: str, **spec: Any) -> Any:
-    made = yaml.safe_load(POOL)
-    made["metadata"]["name"] = name
-    made["spec"] |= {"addresses": list(addresses), "serviceAllocation": {}} | spec
-    return made
-
-
-def service(namespace: str, named: str, address: str = "", **spec: Any) -> Any:
-    annotations = ({OURS: named} if named else {}) | ({"metallb.io/loadBalancerIPs": address} if address else {})
-    service_spec = {"type": "LoadBalancer", "loadBalancerClass": "metallb.io/metallb", "ports": [{"port": 80}]}
-    metadata = {"name": "web", "namespace": namespace, "annotations": annotations}
-    return {"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": service_spec | spec}
-
-
-def advertisement(spec: Any) -> Any:
-    metadata = {"name": "all", "namespace": "metallb-system"}
-    return {"apiVersion": "metallb.io/v1beta1", "kind": "L2Advertisement", "metadata": metadata, "spec": spec}
-
-
-def refusal(api: ControlPlane, made: Any) -> str:
-    """kubectl's error for an object in a dry run; empty if it is accepted."""
-    done = api.run("create", "--dry-run=server", "-f", "-", given=json.dumps(made))
-    return done.stderr if done.returncode != 0 else ""
 
 
 def test_admission_rejects_a_prefix_that_overlaps_another_pool(guarded: ControlPlane) -> None:
@@ -222,7 +196,6 @@ def test_admission_gives_no_warning_for_a_local_policy_service_without_a_load_ba
 
 
 OTHERS = {"matchExpressions": [{"key": "app.kubernetes.io/managed-by", "operator": "NotIn", "values": ["bgplb"]}]}
-LABELLED = {"matchLabels": {"app.kubernetes.io/managed-by": "bgplb"}}
 
 
 @pytest.mark.parametrize(

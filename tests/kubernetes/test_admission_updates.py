@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import yaml
 
+from tests.kubernetes.admitted_objects import LABELLED, OURS, THEIRS, advertisement, pool, refusal, service
 from tests.kubernetes.chart import CHART, objects
 from tests.kubernetes.cluster import ControlPlane, Refused
 from tests.kubernetes.conftest import running
-from tests.kubernetes.test_admission import LABELLED, OURS, THEIRS, advertisement, pool, refusal, service
 from tests.waiting import until
 
 ADDRESSES = "metallb.io/loadBalancerIPs"

@@ -17,6 +17,7 @@ from tests.config.forms import ADDRESSES, FORMS, with_addresses
 from tests.config.refusals import GROUPS, ONE
 from tests.config.texts import BOTH, EDGE_GATEWAY, POOL
 from tests.kubernetes.cluster import ControlPlane, Refused
+from tests.kubernetes.kubectl import SERVICE
 from tests.shares import first_in_check
 
 PLURALS = {kind.name: kind.plural for kind in KINDS}
@@ -177,29 +178,6 @@ def test_api_server_and_folder_validate_every_field_alike(api: ControlPlane, kin
             odd.append(f"{path} = {value!r:.20}: {result} / {[str(each) for each in said]}")
     assert tried > 20
     assert not odd, "\n".join(odd)
-
-
-SERVICE = """\
-apiVersion: v1
-kind: Service
-metadata:
-  name: public-ingress
-  namespace: ingress-system
-  annotations:
-    networking.example.net/eip-pool: external-ip-pool-1
-    metallb.io/loadBalancerIPs: 192.0.2.10
-spec:
-  type: LoadBalancer
-  loadBalancerClass: metallb.io/metallb
-  externalTrafficPolicy: Cluster
-  selector:
-    app: public-ingress
-  ports:
-    - name: https
-      protocol: TCP
-      port: 443
-      targetPort: 8443
-"""
 
 
 @pytest.fixture(scope="module")

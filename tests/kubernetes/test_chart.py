@@ -12,9 +12,8 @@ from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.notify import receivers
 from orchestrator.process.http import PROBE_PATHS
 from orchestrator.version import RELEASE
-from tests.kubernetes.chart import CHART, helm, objects
-from tests.kubernetes.test_network_policies import ALL_PODS
-from tests.monitoring.test_alerts import ALERTS
+from tests.kubernetes.chart import ALL_PODS, CHART, helm, objects
+from tests.monitoring.files import ALERTS
 from tests.pinned import pinned
 
 

@@ -4,37 +4,32 @@ import asyncio
 
 import pytest
 
-from orchestrator.kube.api.resources import GROUPS, POOLS
+from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, PINNED_ANNOTATION, POOL_ANNOTATION, SERVED, WAITING
-from tests.kubernetes import test_metallb
+from tests.kubernetes import metallb
+from tests.kubernetes.addresses import (
+    CHANGED,
+    SMALL,
+    apply,
+    created,
+    delete,
+    either_first,
+    has,
+    history,
+    lose_cluster,
+    release,
+    settled,
+    with_pool,
+)
 from tests.kubernetes.generated_services import manifest
-from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, address, annotations, delete_all_objects, ready, reason
-from tests.kubernetes.test_claims import release
-from tests.kubernetes.test_disturbed_addresses import history
-from tests.kubernetes.test_kept_addresses import CHANGED, apply, created, delete, either_first, settled
-from tests.kubernetes.test_metallb import clear
+from tests.kubernetes.kubectl import METALLB, OURS, WEB, address, annotations, ready, reason
+from tests.kubernetes.metallb import cluster, operator
 
-cluster, operator = test_metallb.cluster, test_metallb.operator
-SMALL = WEB | {"addresses": ["192.0.2.0/30"]}
-
-
-async def with_pool(operator, spec=SMALL, name="web"):
-    await operator.apply(GROUPS, "group", GROUP)
-    await operator.apply(POOLS, name, spec)
-
-
-async def lose_cluster(operator, cluster):
-    await operator.orchestrators.kill("orch-1")
-    await asyncio.to_thread(clear, cluster)
-    await delete_all_objects(cluster.kubeconfig())
+__all__ = ["cluster", "operator"]
 
 
 def ever_held(versions):
     return {(each["metadata"]["name"], address(each)) for each in versions if address(each)}
-
-
-async def has(operator, name, expected):
-    return await operator.until(OURS, name, lambda found: address(found) == expected, f"{name} has {expected}")
 
 
 @either_first
@@ -80,14 +75,14 @@ async def test_addresses_follow_their_prefix_into_a_renamed_pool(operator, clust
 async def test_services_that_name_no_pool_get_their_addresses_back_and_stay_unannotated(operator, cluster):
     await with_pool(operator, SMALL | {"autoAssign": True})
     for number, name in enumerate(("shop", "admin")):
-        await test_metallb.serve(operator, name, "")
+        await metallb.serve(operator, name, "")
         await has(operator, name, f"192.0.2.{number}")
-    await operator.until(POOLS, "web", test_metallb.reports_addresses_used(2), "both are seen")
+    await operator.until(POOLS, "web", metallb.reports_addresses_used(2), "both are seen")
     await lose_cluster(operator, cluster)
     await operator.start("orch-2")
     await with_pool(operator, SMALL | {"autoAssign": True})
     for number, name in ((1, "admin"), (0, "shop")):
-        await test_metallb.serve(operator, name, "")
+        await metallb.serve(operator, name, "")
         await has(operator, name, f"192.0.2.{number}")
         await operator.until(OURS, name, lambda found: len(annotations(found)) == 1, "only MetalLB's is left")
 

@@ -6,40 +6,22 @@ import pytest
 
 from fsm.placement import rank
 from fsm.records import EgressPolicySpec, NetworkGatewaySpec, PoolSpec
-from fsm.records.claims import CLAIMS_KIND, RELEASE_VERB, ClaimBucket
+from fsm.records.claims import CLAIMS_KIND, ClaimBucket
 from orchestrator.kube.api.resources import GROUPS, NAMESPACES, NETWORK_GATEWAYS, NODES, POLICIES, POOLS
 from orchestrator.kube.inputs import vanished as inputs_vanished
 from orchestrator.process.clock import wall_ms
 from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Delete
-from tests.kubernetes import test_controller
+from tests.kubernetes.addresses import request, vanished
 from tests.kubernetes.fake_api import refusal
 from tests.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, condition_of, query_orchestrator, ready
+from tests.kubernetes.operators import fake_server, operator_on_fake_api
 from tests.leader.model import KEYS
 from tests.waiting import eventually
 
-fake_server, operator_on_fake_api = test_controller.fake_server, test_controller.operator_on_fake_api
+__all__ = ["fake_server", "operator_on_fake_api"]
 TEAM, KEY = POLICIES.in_namespace("team"), KEYS.spec(POLICIES.kind, "team.web")
 HASHED, OTHER = rank("team.web", ("out-1", "out-2"))
-
-
-async def request(operator, *words):
-    world = operator.orchestrators.world
-    name = world.submit(*words, "a test")
-    await eventually(lambda: world.answer(name).answer, "an answer")
-    return world.answer(name)
-
-
-async def release(operator, owner):
-    kind, _, name = owner.partition("/")
-    await eventually(lambda: owner in vanished(operator), "the claim is stored")
-    return await request(operator, RELEASE_VERB, name.replace("/", "."), kind)
-
-
-def vanished(operator):
-    world = operator.orchestrators.world
-    buckets = (world.read(key, ClaimBucket) for key in world.keys_under(f"spec/{CLAIMS_KIND}/"))
-    return {owner for bucket in buckets for owner, claim in bucket.claims.items() if claim.vanished_ms}
 
 
 def stored(operator):

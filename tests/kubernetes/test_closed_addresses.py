@@ -24,7 +24,7 @@ from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.site.backup.archive import FORMAT, Backup, EtcdContent, Header
 from orchestrator.site.backup.restore import KEYS, _restored_keys
 from orchestrator.store.schema.records import decode, encode
-from tests.kubernetes.test_pool_services import WEB, Leader
+from tests.kubernetes.pool_services import WEB, Leader
 
 CLOSED = WEB.with_services(PoolServices(closed=("10.79.0.2/31",)))
 

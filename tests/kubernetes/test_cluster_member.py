@@ -32,15 +32,15 @@ from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import Denied, Token, Unreachable
 from orchestrator.store.connect import open_store
 from orchestrator.store.port import Refused, Unavailable
+from tests.contract.auth.cluster_site import is_refused, new_token
 from tests.contract.auth.guarded import section_of
 from tests.contract.auth.joinable_site import HOST, JoinableSite
 from tests.contract.auth.server import cluster_server
 from tests.contract.auth.server import server as server
-from tests.contract.auth.test_cluster_join import is_refused, new_token
 from tests.contract.store.cluster import EtcdCluster
 from tests.kubernetes.cluster import ControlPlane
-from tests.kubernetes.test_enrolment import NODES, ask, conditions
-from tests.kubernetes.test_enrolment import token as pod_login
+from tests.kubernetes.enrolment import NODES, ask, conditions
+from tests.kubernetes.enrolment import token as pod_login
 from tests.waiting import eventually
 
 NAMESPACE = "joining"

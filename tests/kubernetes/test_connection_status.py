@@ -12,7 +12,7 @@ from fsm.records.finishing import Finishing, Remaining
 from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.inputs.source import FINALIZER
 from orchestrator.kube.status import connections, patches, pools
-from tests.kubernetes.test_patches import GROUP, NOW, RECORD, WEB, Api, commit, settled
+from tests.kubernetes.status_patches import GROUP, NOW, RECORD, WEB, Api, commit, settled
 
 POOL, MACHINE, EDGES = SpecKey("EIPPool", "web"), MachineKey("pool", "web"), SpecKey("EdgeGateway", "group")
 PROTECTED = WEB.with_assigned(("10.10.0.200",))

@@ -4,8 +4,7 @@ import asyncio
 import itertools
 import json
 import re
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -33,81 +32,37 @@ from orchestrator.kube.inputs.end_requests import LABEL
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION
 from orchestrator.tasks.main_loops import stuck_loops
 from tests.kubernetes.cluster import ControlPlane
-from tests.kubernetes.fake_api import FakeApiServer, refusal, serving
+from tests.kubernetes.fake_api import FakeApiServer, refusal
 from tests.kubernetes.kubectl import (
-    EVERY,
     GROUP,
     METALLB,
     OURS,
     WEB,
     Operator,
     condition_of,
-    delete_all_objects,
     query_orchestrator,
     ready,
 )
+from tests.kubernetes.operators import (
+    config,
+    fake_server,
+    install_crds_and_wait,
+    operator_on_fake_api,
+    real,
+    running_operator,
+)
 from tests.kubernetes.proxy import proxied
 from tests.leader.model import KEYS, other
-from tests.leader.test_notes import KEY as STATUS_KEY
+from tests.leader.registrations import KEY as STATUS_KEY
 from tests.waiting import eventually
-from tests.wiring.replicas import Orchestrators
 
-
-@pytest.fixture
-async def fake_server(tmp_path: Path) -> AsyncIterator[tuple[FakeApiServer, Path]]:
-    server = FakeApiServer(*(replace(each, namespace="").path for each in EVERY))
-    async with serving(server.answer, tmp_path) as config:
-        yield server, config
-
-
-@pytest.fixture
-def real(kubernetes: ControlPlane) -> Iterator[ControlPlane]:
-    """The real API server. bgplb's objects are deleted after the test."""
-    install_crds_and_wait(kubernetes)
-    yield kubernetes
-    asyncio.run(delete_all_objects(kubernetes.kubeconfig()))
-
-
-@pytest.fixture(params=["fake", "real"])
-async def config(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[Path]:
-    """A kubeconfig for an API server with bgplb's CRDs, parametrized over the fake and the real one."""
-    if request.param == "fake":
-        server = FakeApiServer(*(replace(each, namespace="").path for each in EVERY))
-        async with serving(server.answer, tmp_path) as file:
-            yield file
-    else:
-        yield request.getfixturevalue("real").kubeconfig()
-
-
-def install_crds_and_wait(kubernetes: ControlPlane) -> None:
-    """Install the CRDs and wait until they are served."""
-    kubernetes.install_crds()
-
-
-@asynccontextmanager
-async def running_operator(config: Path, folder: Path, patch: pytest.MonkeyPatch) -> AsyncIterator[Operator]:
-    """An operator with dedicated orchestrators."""
-    made = Operator(config, Orchestrators(folder, patch))
-    try:
-        yield made
-    finally:
-        await made.orchestrators.close()
-        await made.api.close()
+__all__ = ["config", "fake_server", "operator_on_fake_api", "real"]
 
 
 @pytest.fixture
 async def operator(config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Operator]:
     async with running_operator(config, tmp_path, monkeypatch) as made:
         yield made
-
-
-@pytest.fixture
-async def operator_on_fake_api(
-    fake_server: tuple[FakeApiServer, Path], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> AsyncIterator[tuple[Operator, FakeApiServer]]:
-    """An operator on a fake API server that fails on demand."""
-    async with running_operator(fake_server[1], tmp_path, monkeypatch) as made:
-        yield made, fake_server[0]
 
 
 async def test_applied_pool_is_served_and_reports_ready(operator: Operator) -> None:

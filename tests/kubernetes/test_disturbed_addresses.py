@@ -2,24 +2,22 @@
 
 import asyncio
 import json
-from contextlib import asynccontextmanager
 
 import pytest
 import yaml
 
-from orchestrator.kube.api.informer import LineSplitter
 from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.api.workqueue import WorkQueue
 from orchestrator.kube.services import allocation
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION, WAITING
-from tests.kubernetes import test_kept_addresses
+from tests.kubernetes.addresses import CHANGED, annotate, apply, created, delete, history, listed, pools, settled
 from tests.kubernetes.chart import helm, objects
 from tests.kubernetes.generated_services import POOL_SPECS, SHARING, addresses_of, manifest
 from tests.kubernetes.kubectl import METALLB, OURS, address, annotations, reason, wait_for_address
-from tests.kubernetes.test_kept_addresses import CHANGED, apply, created, delete, listed, settled
+from tests.kubernetes.metallb import cluster, operator
 from tests.waiting import until
 
-cluster, operator, pools = test_kept_addresses.cluster, test_kept_addresses.operator, test_kept_addresses.pools
+__all__ = ["cluster", "operator", "pools"]
 FIRST, SECOND, RESERVED = "192.0.2.128", "192.0.2.129", "192.0.2.140"
 either_policy = pytest.mark.parametrize("policy", ["SingleStack", "PreferDualStack"])
 
@@ -40,26 +38,8 @@ def mutating(cluster):
     until(lambda: not in_force(), within_s=60, interval_s=0.2)
 
 
-@asynccontextmanager
-async def history(operator):
-    """Yield a list that afterwards holds every version of a Service that was written within the block."""
-    start = json.loads(await operator.api.call("GET", OURS.path))["metadata"]["resourceVersion"]
-    versions = []
-    yield versions
-    lines = LineSplitter()
-    query = {"watch": "true", "resourceVersion": start, "timeoutSeconds": "2"}
-    async with operator.api.open("GET", OURS.path, query, idle_timeout_s=30) as response:
-        async for chunk in response:
-            versions += [json.loads(line)["object"] for line in lines.feed(chunk)]
-
-
 async def change_pool(operator, **spec):
     await operator.apply(POOLS, "four", POOL_SPECS["four"] | {"gatewayRef": "group"} | spec)
-
-
-async def annotate(operator, name, values):
-    body = {"metadata": {"annotations": values}}
-    await operator.api.call("PATCH", f"{OURS.path}/{name}", body=body, content="application/merge-patch+json")
 
 
 def half(protocol, policy, traffic="Cluster"):

@@ -12,18 +12,26 @@ from fsm.records import EdgePool
 from orchestrator.kube.api.informer import LineSplitter
 from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.services.service import METALLB_ANNOTATION, PINNED_ANNOTATION, POOL_ANNOTATION, WAITING
-from tests.kubernetes import test_metallb
+from tests.kubernetes.addresses import (
+    CHANGED,
+    SMALL,
+    annotate,
+    apply,
+    created,
+    either_first,
+    has,
+    lose_cluster,
+    release,
+    settled,
+    with_pool,
+)
 from tests.kubernetes.generated_services import SHARING, manifest
 from tests.kubernetes.kubectl import METALLB, OURS, address, annotations, reason
-from tests.kubernetes.test_claimed_addresses import SMALL, has, lose_cluster, with_pool
-from tests.kubernetes.test_claims import release
-from tests.kubernetes.test_disturbed_addresses import annotate
-from tests.kubernetes.test_kept_addresses import CHANGED, apply, created, either_first, settled
-from tests.kubernetes.test_metallb import INGRESS
+from tests.kubernetes.metallb import INGRESS, cluster, operator
 from tests.leader.model import KEYS
 from tests.waiting import eventually
 
-cluster, operator = test_metallb.cluster, test_metallb.operator
+__all__ = ["cluster", "operator"]
 
 
 async def rebuild(operator, cluster):

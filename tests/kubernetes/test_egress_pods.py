@@ -1,38 +1,20 @@
 """The chart's gateways with egress, and its compute nodes, from the values in docs/guides/egress.md."""
 
 import json
-from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
 import pytest
-import yaml
 
 from orchestrator.config.pod import NodeFiles, node_config
 from orchestrator.kube.api.client import Api
 from orchestrator.kube.uninstall import Uninstall
 from orchestrator.process.clock import BootClock
-from tests.docs.pages import read_page
-from tests.kubernetes.chart import CHART, helm, objects
+from tests.kubernetes.chart import ABSENT, CHART, helm, objects, option
 from tests.kubernetes.cluster import ControlPlane
 from tests.waiting import eventually
 
-(EXAMPLE,) = read_page("docs/guides/egress-kubernetes.md").section("Gateways and compute nodes in pods").blocks("yaml")
-VALUES = yaml.safe_load(EXAMPLE) | {"server": "203.0.113.10", "uninstallHooks": True}
 NODE_1, GW_A = "compute/perNode/node-1/egress", "gateways/perNode/gw-a/egress"
-ABSENT = object()
-
-
-def option(changes: dict[str, Any]) -> str:
-    """The manual's values, with changes by path."""
-    values = deepcopy(VALUES)
-    for path, value in changes.items():
-        *parents, last = path.split("/")
-        mapping = values
-        for parent in parents:
-            mapping = mapping[parent]
-        mapping.pop(last) if value is ABSENT else mapping.update({last: value})
-    return f"--set-json={json.dumps(values)}"
 
 
 def render(changes: dict[str, Any] | None = None) -> dict[tuple[str, str], Any]:

@@ -1,12 +1,10 @@
 """A node proves who it is, and gets a certificate that etcd takes for that node alone."""
 
-import base64
 import json
 import subprocess
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trustme
@@ -15,7 +13,6 @@ from bgplb_lab.control import wait_for
 from cryptography import x509
 
 from orchestrator.config.sections import Etcd
-from orchestrator.kube.enrolment.enroller import REQUESTS, SIGNER, USAGES
 from orchestrator.manifests.manifests import API_VERSION
 from orchestrator.pki.authority import LIFETIME, Authority
 from orchestrator.pki.keys import needs_renewal, new_key, node_csr
@@ -26,10 +23,10 @@ from orchestrator.store.schema.keys import Keys
 from tests.contract.auth.guarded import SecuredEtcd
 from tests.contract.store.cluster import need_etcd
 from tests.kubernetes.cluster import ControlPlane
+from tests.kubernetes.enrolment import ask, conditions, token
 from tests.waiting import until
 from tests.wiring.box import BGPLB, REPOSITORY
 
-NODES = "bgplb-nodes"
 LIMIT_S = 60.0
 Run = Callable[..., subprocess.Popen[bytes]]
 
@@ -61,28 +58,6 @@ def run(tmp_path: Path) -> Iterator[Run]:
     for process in running:
         process.terminate()
         assert process.wait(20) == 0, (tmp_path / "commands.log").read_text()
-
-
-def token(cluster: ControlPlane, node: str) -> Path:
-    """A kubeconfig with the token that a kubelet would give a pod on that node."""
-    named = {"name": f"enrolment-{node}", "namespace": NODES}
-    spec = {"nodeName": node, "serviceAccountName": "bgplb-node", "containers": [{"name": "enrol", "image": "bgplb"}]}
-    cluster.apply({"apiVersion": "v1", "kind": "Node", "metadata": {"name": node}})
-    cluster.apply({"apiVersion": "v1", "kind": "Pod", "metadata": named, "spec": spec})
-    return cluster.account_kubeconfig(NODES, "bgplb-node", pod=named["name"])
-
-
-def ask(cluster: ControlPlane, name: str, node: str, login: Path) -> None:
-    """Request a certificate for that node with the given login."""
-    request = base64.b64encode(node_csr(node, new_key())).decode()
-    spec = {"signerName": SIGNER, "usages": USAGES, "request": request}
-    head = {"apiVersion": REQUESTS.api_version, "kind": REQUESTS.kind, "metadata": {"name": name}}
-    cluster.kubectl("create", "-f", "-", given=json.dumps(head | {"spec": spec}), config=login)
-
-
-def conditions(cluster: ControlPlane, name: str) -> list[dict[str, Any]]:
-    """The conditions of a signing request."""
-    return list(cluster.get("csr", name)["status"].get("conditions", []))
 
 
 def signed(ca: bytes, ca_key: bytes, key: bytes, now: datetime) -> bytes:

@@ -3,7 +3,6 @@
 import asyncio
 import json
 import socket
-from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -20,6 +19,7 @@ from orchestrator.kube.services.service import METALLB_ANNOTATION
 from orchestrator.process.clock import BootClock
 from tests.kubernetes.chart import CHART
 from tests.kubernetes.cluster import ControlPlane
+from tests.kubernetes.existing_cluster import nodes, operator, owned_by
 from tests.kubernetes.fake_api import refusal
 from tests.kubernetes.kubectl import (
     GROUP,
@@ -28,29 +28,16 @@ from tests.kubernetes.kubectl import (
     WEB,
     Operator,
     condition_of,
-    delete_all_objects,
     query_orchestrator,
     ready,
 )
 from tests.kubernetes.proxy import proxied
-from tests.kubernetes.test_controller import running_operator
 from tests.leader.model import KEYS, other
 from tests.waiting import eventually
 
+__all__ = ["nodes", "operator"]
+
 WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"
-
-
-@pytest.fixture
-async def operator(api: ControlPlane, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Operator]:
-    async with running_operator(api.kubeconfig(), tmp_path, monkeypatch) as made:
-        yield made
-    await delete_all_objects(api.kubeconfig())
-
-
-async def owned_by(operator: Operator, owner: str) -> None:
-    await operator.until(
-        POOLS, "web", lambda found: (found["status"]["owner"], ready(found)) == (owner, "ActiveHealthy"), owner
-    )
 
 
 async def test_a_broken_metallb_webhook_is_reported_and_delays_no_status(
@@ -136,13 +123,6 @@ async def test_a_tunnel_peer_shows_the_last_handshake_even_after_the_gateway_die
     world.power_cut("gw-a")
     found = await operator.until(PEERS, "gw-a", lambda found: "Stale" in str(found), "it is stale")
     assert found["status"]["edges"][0]["lastHandshakeTime"].startswith("2030-03-17T17:46:40")
-
-
-@pytest.fixture
-def nodes(api: ControlPlane) -> Iterator[ControlPlane]:
-    api.apply(*({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name}} for name in ("gw-a", "gw-b")))
-    yield api
-    api.kubectl("delete", "node", "gw-a", "gw-b")
 
 
 async def test_node_maintenance_moves_the_pool_by_planned_moves(

@@ -9,12 +9,11 @@ from orchestrator.kube.services import in_use
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, POOL_ANNOTATION, WAITING
 from orchestrator.kube.status import patches
 from orchestrator.process.clock import BootClock
-from tests.kubernetes import test_takeover
 from tests.kubernetes.generated_services import manifest
 from tests.kubernetes.kubectl import METALLB, OURS, annotations, query_orchestrator, ready, reason, wait_for_address
-from tests.kubernetes.test_takeover import address_changes, create
+from tests.kubernetes.takeover import address_changes, cluster, create, operator
 
-cluster, operator = test_takeover.cluster, test_takeover.operator
+__all__ = ["cluster", "operator"]
 WEB, FIRST, SECOND = {POOL_ANNOTATION: "web"}, "192.0.2.8", "192.0.2.9"
 
 

@@ -22,18 +22,17 @@ from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.cluster import ClusterMember
 from orchestrator.site.join.protocol import Token
 from tests.compat.releases import PREVIOUS, unpack
+from tests.contract.auth.cluster_site import new_token
 from tests.contract.auth.joinable_site import HOST, JoinableSite
 from tests.contract.auth.server import server as server
-from tests.contract.auth.test_cluster_join import new_token
 from tests.contract.store.cluster import EtcdCluster
 from tests.docs.pages import read_page
-from tests.kubernetes.chart import CHART, MUTATING, helm, objects
+from tests.kubernetes.chart import CHART, MUTATING, helm, objects, option
 from tests.kubernetes.cluster import ControlPlane, Refused
 from tests.kubernetes.conftest import running
+from tests.kubernetes.guide import NODES, SYSTEM, GuideRunner
 from tests.kubernetes.kubectl import GROUP, WEB, delete_all_objects, ready
-from tests.kubernetes.test_controller import running_operator
-from tests.kubernetes.test_egress_pods import option
-from tests.kubernetes.test_install import NODES, SYSTEM, GuideRunner
+from tests.kubernetes.operators import running_operator
 from tests.waiting import until
 
 pytestmark = pytest.mark.system

@@ -2,11 +2,7 @@
 
 import asyncio
 import json
-import os
 import re
-import shutil
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -14,22 +10,20 @@ import pytest
 
 from orchestrator.client.errors import ExitCode
 from orchestrator.site.join.access import KEYS
+from tests.contract.auth.cluster_site import is_refused
 from tests.contract.auth.joinable_site import JoinableSite
 from tests.contract.auth.server import PUBLIC, cluster_server, helm_values
-from tests.contract.auth.test_cluster_join import is_refused
 from tests.contract.store.cluster import EtcdCluster
 from tests.docs.pages import install_steps, read_page
-from tests.kubernetes.chart import CHART
 from tests.kubernetes.cluster import ControlPlane, Refused
+from tests.kubernetes.guide import NODES, SYSTEM, GuideRunner
 from tests.kubernetes.pods import Pods
 from tests.leader.model import other
-from tests.pinned import pinned
 from tests.style.sources import REPOSITORY
 from tests.waiting import eventually, until
 from tests.wiring.replicas import Orchestrators
 
 PAGE, MANUAL = read_page("docs/start/kubernetes.md"), read_page("docs/guides/kubernetes-manual.md")
-SYSTEM, NODES = "bgplb-system", "bgplb-nodes"
 RESTRICTED = "pod-security.kubernetes.io/enforce=restricted"
 
 
@@ -42,34 +36,6 @@ def test_kustomize_base_is_admitted_with_a_custom_image(accounts: ControlPlane, 
     options = ("--server-side", "--force-conflicts", "--dry-run=server", "--output=yaml")
     found = accounts.kubectl("apply", *options, "-k", str(tmp_path / "cluster"))
     assert "image: registry.example.net/bgplb:VERSION" in found
-
-
-class GuideRunner:
-    """Runs the pages' commands in a clone that also has a release's CRDs, with stand-ins for certificates."""
-
-    def __init__(self, cluster: ControlPlane, folder: Path) -> None:
-        self.folder = folder
-        shutil.copytree(CHART.parent, folder / "deploy" / "kubernetes")
-        shutil.copytree(CHART / "crds", folder / "chart" / "crds")
-        (folder / "pki").mkdir()
-        users = [f"bgplb-orchestrator-orch-{n}.{kind}" for n in (1, 2, 3) for kind in ("pem", "key")]
-        for name in ("ca.pem", "ca.key", "root.pem", "root.key", *users):
-            (folder / "pki" / name).write_text(name)
-        for program in ("kubectl", "helm"):
-            (folder / program).symlink_to(pinned(program))
-        (folder / "bgplb").symlink_to(Path(sys.executable).parent / "bgplb")
-        (folder / ".kube").mkdir()
-        (folder / ".kube" / "config").symlink_to(cluster.kubeconfig())
-
-    def type(self, commands: str) -> str:
-        """Run the commands and return their output. Each must succeed."""
-        place = {"PATH": f"{self.folder}:{os.environ['PATH']}", "HOME": str(self.folder)}
-        done = subprocess.run(
-            ["sh", "-eu", "-c", commands], env={**os.environ, **place}, cwd=self.folder,
-            capture_output=True, text=True, timeout=180, check=False,
-        )  # fmt: skip
-        assert done.returncode == 0, f"{commands}\n{done.stdout}\n{done.stderr}"
-        return done.stdout
 
 
 async def fails_over(cluster: ControlPlane, orchestrators: Orchestrators) -> None:

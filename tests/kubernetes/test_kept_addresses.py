@@ -8,73 +8,21 @@ import pytest
 
 from fsm.overlap import span
 from fsm.records import PoolSpec
-from orchestrator.kube.api.resources import EVENTS, GROUPS, POOLS
+from orchestrator.kube.api.resources import EVENTS, POOLS
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.service import (
     ADDRESSES_ANNOTATION,
-    METALLB_ANNOTATION,
     POOL_ANNOTATION,
     WAITING,
     read_service,
 )
 from orchestrator.kube.services.service_annotations import pending_reason
-from tests.kubernetes import test_metallb
+from tests.kubernetes.addresses import CHANGED, apply, created, delete, either_first, listed, pools, settled
 from tests.kubernetes.generated_services import POOL_SPECS, addresses_of, generate, manifest
-from tests.kubernetes.kubectl import GROUP, METALLB, OURS, address, annotations, reason
+from tests.kubernetes.kubectl import METALLB, OURS, address, annotations, reason
+from tests.kubernetes.metallb import cluster, operator
 
-cluster, operator = test_metallb.cluster, test_metallb.operator
-CHANGED = "networking.example.net/AddressChanged"
-either_first = pytest.mark.parametrize("eager", [False, True], ids=["bgplb first", "MetalLB first"])
-"""With its own pool annotation, which admission adds since Kubernetes 1.36, MetalLB does not wait for bgplb."""
-
-
-@pytest.fixture(autouse=True)
-async def pools(operator):
-    await operator.apply(GROUPS, "group", GROUP)
-    for name, spec in POOL_SPECS.items():
-        await operator.apply(POOLS, name, spec | {"gatewayRef": "group"})
-        await operator.until(METALLB, name, bool, "MetalLB has it")
-
-
-async def apply(operator, *services, eager=False):
-    for each in services:
-        head = each["metadata"]
-        added = {METALLB_ANNOTATION: head["annotations"][POOL_ANNOTATION]} if eager else {}
-        body = each | {"metadata": head | {"annotations": head["annotations"] | added}}
-        await operator.api.apply(f"{OURS.path}/{head['name']}", body, "kubectl")
-
-
-async def delete(operator, *services):
-    for each in services:
-        await operator.delete(OURS, each["metadata"]["name"])
-
-
-async def listed(operator):
-    answer = await operator.api.call("GET", OURS.path, {"fieldSelector": "spec.type=LoadBalancer"})
-    return json.loads(answer)["items"]
-
-
-async def settled(operator):
-    """Wait until every Service has an address that its pool records as final, and return the addresses by name."""
-    for _ in range(300):
-        found = addresses_of(await listed(operator))
-        statuses = [each.get("status", {}) for each in json.loads(await operator.api.call("GET", POOLS.path))["items"]]
-        assigned, released = (
-            {e["service"].removeprefix("default/"): e["addresses"] for each in statuses for e in each.get(field, ())}
-            for field in ("assigned", "released")
-        )
-        if assigned == found and not released.keys() & found.keys():
-            return found
-        await asyncio.sleep(0.4)
-    pytest.fail(str({name: (has, released.get(name)) for name, has in found.items() if not has or name in released}))
-
-
-async def created(operator, *services):
-    """Create the Services one after the other, so that their addresses ascend."""
-    for each in services:
-        await apply(operator, each)
-        found = await settled(operator)
-    return found
+__all__ = ["cluster", "operator", "pools"]
 
 
 @either_first

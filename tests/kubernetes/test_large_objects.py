@@ -15,7 +15,7 @@ from orchestrator.kube.services.service import METALLB_ANNOTATION, POOL_ANNOTATI
 from orchestrator.manifests.forwarding import MAX_ALLOWED, MAX_ALLOWED_PER_POOL
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import OURS, WEB, Operator, annotations, delete_all_objects, query_orchestrator, ready
-from tests.kubernetes.test_controller import running_operator
+from tests.kubernetes.operators import running_operator
 from tests.leader.model import KEYS
 
 pytestmark = pytest.mark.system

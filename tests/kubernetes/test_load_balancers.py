@@ -23,13 +23,13 @@ from orchestrator.kube.metallb.classes import RECOMMENDED_CLASS
 from orchestrator.kube.metallb.ownership import MANAGED_LABELS
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, POOL_ANNOTATION, Service
 from tests.docs.pages import pages, read_page
-from tests.kubernetes import test_metallb
+from tests.kubernetes.admitted_objects import advertisement
 from tests.kubernetes.chart import objects
 from tests.kubernetes.cluster import ControlPlane
 from tests.kubernetes.kubectl import OURS, address, annotations
-from tests.kubernetes.test_admission import advertisement
-from tests.kubernetes.test_controller import running_operator
-from tests.kubernetes.test_platform_settings import cilium_config, daemon_set, k3s
+from tests.kubernetes.metallb import serve as serve_by_metallb
+from tests.kubernetes.operators import running_operator
+from tests.kubernetes.platforms import cilium_config, daemon_set, k3s
 from tests.pinned import pinned
 from tests.waiting import until
 
@@ -244,6 +244,6 @@ async def test_a_service_without_metallbs_class_is_told_so_even_if_it_is_the_fir
         await operator.serving()
         for name in ("pending", "taken"):
             await operator.until(OURS, name, lambda found: f"manual's settings, {advice}" in str(found), "a guess")
-        await test_metallb.serve(operator, "shop", "web")
+        await serve_by_metallb(operator, "shop", "web")
         for name in ("pending", "taken"):
             await operator.until(OURS, name, lambda found: f"{advice}, as MetalLB expects" in str(found), "certainty")

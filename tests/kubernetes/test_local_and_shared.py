@@ -15,17 +15,19 @@ from orchestrator.kube.services.service import PROBE_ANNOTATION, PUBLIC_ANNOTATI
 from orchestrator.kube.status import status_writer
 from tests.kubernetes.fake_api import refusal
 from tests.kubernetes.kubectl import GROUP, WEB, condition_of, query_orchestrator, ready
+from tests.kubernetes.operators import real, running_operator
 from tests.kubernetes.proxy import proxied
-from tests.kubernetes.test_controller import real, running_operator  # noqa: F401 - `real` is a fixture
 from tests.leader.model import KEYS, other
 from tests.waiting import eventually
+
+__all__ = ["real"]
 
 OURS, PODS = SERVICES.in_namespace("kube-public"), SLICES.in_namespace("kube-public")
 TERMINATING = {"ready": False, "serving": True, "terminating": True}
 
 
 @pytest.fixture
-async def site(real, tmp_path, monkeypatch):  # noqa: F811
+async def site(real, tmp_path, monkeypatch):
     """An operator whose orchestrators reach the API server through a proxy, and that proxy."""
     monkeypatch.setattr(status_writer, "GATEWAY_INTERVAL_S", 0.1)
     async with proxied(real, tmp_path) as (proxy, config), running_operator(config, tmp_path, monkeypatch) as operator:

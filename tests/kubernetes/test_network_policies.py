@@ -8,16 +8,10 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.kubernetes.chart import CHART, helm, objects
+from tests.kubernetes.chart import ALL_PODS, CHART, SERVER, helm, objects
 from tests.kubernetes.cluster import ControlPlane
 
 ENABLED = "--set=networkPolicies.enabled=true"
-SERVER = "server=203.0.113.10"
-ALL_PODS = (
-    f"{SERVER},uninstallHooks=true,outboundServices.enabled=true,compute.enabled=true,"
-    "compute.config.egress.interface=eth1,compute.config.egress.router=2001:db8::1,"
-    "compute.config.egress.segments=2001:db8:5000::/36"
-)
 NARROWED = (
     "networkPolicies.apiServerPorts={16443},networkPolicies.apiServerCIDRs={10.0.0.0/29},"
     "networkPolicies.serverCIDRs={203.0.113.10/32,2001:db8::1/128}"

@@ -23,8 +23,10 @@ from orchestrator.kube.inputs.nodes import CiliumNode, ClusterNode, addresses_be
 from orchestrator.kube.inputs.service_probes import Candidates, MissedPods, SourcePolicies, TargetSelector, read_policy
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.service import read_service
-from tests.agents.test_service_probes import edge  # noqa: F401 - a fixture
-from tests.kubernetes.test_pool_services import WEB, Leader, service
+from tests.agents.probing_edge import edge
+from tests.kubernetes.pool_services import WEB, Leader, service
+
+__all__ = ["edge"]
 
 SHOP = service("shop", "10.79.0.1", "443/TCP")
 BLOG = service("blog", "10.79.0.1", "80/TCP")
@@ -68,7 +70,7 @@ class ProbedServices:
 
 
 @pytest.fixture
-def site(edge, monkeypatch):  # noqa: F811
+def site(edge, monkeypatch):
     made = ProbedServices(edge)
     monkeypatch.setattr(asyncio, "to_thread", made.read_clients)
     return made

@@ -1,6 +1,5 @@
 """Which pods become outbound sources, what a Service reports, and the health check behind source ranges."""
 
-import json
 from dataclasses import replace
 
 import pytest
@@ -8,31 +7,15 @@ import pytest
 from dataplane.probe.service import by_node_port
 from fsm.records import HealthCheck
 from fsm.records.outbound import MAX_SOURCES, Outbound
-from orchestrator.kube.inputs.pods import PodIndex, read_pod
+from orchestrator.kube.inputs.pods import PodIndex
 from orchestrator.kube.inputs.pool_services import Cluster
 from orchestrator.kube.services.in_use import AddressesInUse
 from orchestrator.kube.services.outbound import PodView, worker_status
-from orchestrator.kube.services.service import OUTBOUND_ANNOTATION, read_service
 from orchestrator.verify.failover import has_source_ranges
-from tests.kubernetes.test_pool_services import WEB, Leader
+from tests.kubernetes.outbound_objects import pod, service
+from tests.kubernetes.pool_services import WEB, Leader
 
 OPEN = replace(WEB, session_addresses=("10.10.0.200",), outbound=Outbound(services=True))
-
-
-def service(name="mail", address="10.79.0.1", value="true", second=0, **spec):
-    annotations = {OUTBOUND_ANNOTATION: value}
-    head = {"name": name, "namespace": "ns", "annotations": annotations, "creationTimestamp": f"2030T0{second}"}
-    status = {"loadBalancer": {"ingress": [{"ip": each} for each in address.split()]}}
-    found = {"metadata": head, "spec": {"selector": {"app": "mail"}} | spec, "status": status}
-    return read_service(json.dumps(found).encode())
-
-
-def pod(name, addresses, node="gw-a", namespace="ns", labels=None, second=0, ready=False, **spec):
-    head = {"name": name, "uid": name, "namespace": namespace, "creationTimestamp": f"2030T0{second}"}
-    conditions = [{"type": "Ready", "status": str(ready)}]
-    status = {"podIPs": [{"ip": each} for each in addresses.split()], "conditions": conditions}
-    found = {"metadata": head | {"labels": labels or {"app": "mail"}}, "spec": {"nodeName": node} | spec}
-    return read_pod(json.dumps(found | {"status": status}).encode())
 
 
 def agent(node, **changes):

@@ -16,24 +16,10 @@ from orchestrator.doctor.platforms import AgentSettings, Item, Platform, check_p
 from tests.docs.pages import read_page
 from tests.kubernetes.chart import objects
 from tests.kubernetes.cluster import ControlPlane
+from tests.kubernetes.platforms import REPLACEMENT, cilium_config, daemon_set, k3s, node
 
 EBPF = {"bpfEnabled": True, "bpfL3IfacePattern": "^wg0$|^bgplb-e.*"}
-REPLACEMENT = {"kube-proxy-replacement": "true"}
 TWO_EDGES = [{"edges": [{}, {}]}]
-
-
-def node(annotations: dict[str, str], address: str = "10.10.0.11", system: str = "Debian") -> dict[str, Any]:
-    status = {"addresses": [{"type": "InternalIP", "address": address}], "nodeInfo": {"osImage": system}}
-    return {
-        "apiVersion": "v1",
-        "kind": "Node",
-        "metadata": {"name": "gw-a", "annotations": annotations},
-        "status": status,
-    }
-
-
-def k3s(arguments: str) -> dict[str, Any]:
-    return node({"k3s.io/node-args": json.dumps(arguments.split())})
 
 
 def nodes(*items: dict[str, Any], **fields: Any) -> Platform:
@@ -101,23 +87,6 @@ def test_doctor_names_only_the_missing_setting(platform: Platform, setting: str 
 def test_the_page_of_a_setting_has_its_names_and_values(name: str) -> None:
     fix, _, page = getattr(settings, name).rpartition("; see ")
     assert [word for word in fix.split("`")[1::2] if word not in read_page(page).text] == []
-
-
-def daemon_set(container: str) -> dict[str, Any]:
-    labels = {"app": container}
-    pod = {"metadata": {"labels": labels}, "spec": {"containers": [{"name": container, "image": "plugin:v3.31.7"}]}}
-    spec = {"selector": {"matchLabels": labels}, "template": pod}
-    return {
-        "apiVersion": "apps/v1",
-        "kind": "DaemonSet",
-        "metadata": {"name": container, "namespace": "kube-system"},
-        "spec": spec,
-    }
-
-
-def cilium_config(data: dict[str, str], namespace: str = "kube-system") -> dict[str, Any]:
-    metadata = {"name": "cilium-config", "namespace": namespace}
-    return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": REPLACEMENT | data}
 
 
 FELIX_CRD = """

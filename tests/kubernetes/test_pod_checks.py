@@ -12,16 +12,18 @@ from orchestrator.kube.api.resources import PEERS
 from orchestrator.kube.inputs import nodes as inputs_nodes
 from orchestrator.kube.inputs import service_probes
 from tests.kubernetes.cluster import ControlPlane
+from tests.kubernetes.existing_cluster import nodes, operator, owned_by
 from tests.kubernetes.kubectl import OURS, Operator, query_orchestrator
-from tests.kubernetes.test_existing_cluster import nodes, operator, owned_by  # noqa: F401 - fixtures
 from tests.leader.model import KEYS, other
 from tests.waiting import eventually
+
+__all__ = ["nodes", "operator"]
 
 POD = "10.244.3.5"
 
 
 @pytest.fixture
-def cluster(nodes: ControlPlane) -> Iterator[ControlPlane]:  # noqa: F811
+def cluster(nodes: ControlPlane) -> Iterator[ControlPlane]:
     """Two Nodes, and one ready and one unready pod of the Service `shop` on a third."""
     labels = {"kubernetes.io/service-name": "shop"}
     endpoints = [
@@ -44,7 +46,7 @@ def cluster(nodes: ControlPlane) -> Iterator[ControlPlane]:  # noqa: F811
 
 async def test_pool_leaves_a_gateway_that_cannot_reach_pods_and_returns_only_as_a_last_resort(
     cluster: ControlPlane,
-    operator: Operator,  # noqa: F811
+    operator: Operator,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     orchestrators, world = operator.orchestrators, operator.orchestrators.world
@@ -70,7 +72,7 @@ async def test_pool_leaves_a_gateway_that_cannot_reach_pods_and_returns_only_as_
     await eventually(lambda: probed() == (), "a Local Service's pods are not probed")
 
 
-async def test_a_gateway_learns_the_ports_of_its_host_network_pod_before_that_is_ready(cluster, operator):  # noqa: F811
+async def test_a_gateway_learns_the_ports_of_its_host_network_pod_before_that_is_ready(cluster, operator):
     orchestrators, own = operator.orchestrators, "10.244.3.6"
 
     def backends(gateway):
@@ -88,7 +90,7 @@ async def test_a_gateway_learns_the_ports_of_its_host_network_pod_before_that_is
 
 async def test_gateways_learn_a_ciliumnodes_address_and_which_silent_pod_no_policy_explains(
     cluster,
-    operator,  # noqa: F811
+    operator,
     monkeypatch,
 ):
     orchestrators, sibling = operator.orchestrators, PodTarget("10.244.2.5", "gw-b", 8080)
@@ -124,7 +126,7 @@ async def test_gateways_learn_a_ciliumnodes_address_and_which_silent_pod_no_poli
         await asyncio.to_thread(cluster.kubectl, "delete", "crd/ciliumnodes.cilium.io", "--ignore-not-found")
 
 
-async def test_a_pod_is_excused_where_a_policy_can_tell_the_probe_from_clients(cluster, operator, monkeypatch):  # noqa: F811
+async def test_a_pod_is_excused_where_a_policy_can_tell_the_probe_from_clients(cluster, operator, monkeypatch):
     world = operator.orchestrators.world
 
     async def expect(pod):

@@ -8,8 +8,8 @@ from msgspec.structs import replace as edited
 from orchestrator.kube.api.resources import EVENTS, BasicMetadata
 from orchestrator.kube.services.allocation import _HINT
 from orchestrator.kube.services.service import Service
-from tests.kubernetes.test_address_keeper import POOL
-from tests.kubernetes.test_service_claims import Leader
+from tests.kubernetes.service_claims import Leader
+from tests.kubernetes.services import POOL
 
 PENDING = Service(BasicMetadata("blog", "shops", "uid"))
 BY_NAME = replace(POOL, auto_assign=False)

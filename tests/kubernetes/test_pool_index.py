@@ -8,7 +8,7 @@ from orchestrator.kube.api.resources import NETWORK_GATEWAYS
 from orchestrator.kube.inputs.source import AcceptedNames, PoolIndex, build_intent
 from orchestrator.manifests import limits, rules
 from orchestrator.manifests.manifests import EIPPool
-from tests.kubernetes.test_source import GROUP, LEASE_MS, group, make_object, pool
+from tests.kubernetes.custom_resources import GROUP, LEASE_MS, group, make_object, pool
 from tests.shares import given_in_shares
 
 NAMES = "abcde"

@@ -2,7 +2,6 @@
 
 import json
 from dataclasses import replace
-from types import SimpleNamespace
 
 import pytest
 from msgspec.structs import replace as edited
@@ -11,50 +10,20 @@ from fsm.records import Reservation
 from fsm.records.claims import Claim
 from fsm.records.cluster import PoolServices, PortClaim
 from fsm.records.forwarding import PortMapping
-from orchestrator.kube.api.resources import BasicMetadata, Metadata, Object
-from orchestrator.kube.services.allocation import ANNOTATE, PoolLookup, ServiceController
+from orchestrator.kube.api.resources import BasicMetadata
+from orchestrator.kube.services.allocation import ANNOTATE
 from orchestrator.kube.services.handover import CONTEST_S, MAX_WAIT_S, QUIET_S
 from orchestrator.kube.services.occupancy import occupancy
-from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, PINNED_ANNOTATION, Served
+from orchestrator.kube.services.service import METALLB_ANNOTATION, PINNED_ANNOTATION, Served
 from orchestrator.kube.status.service_patches import CHANGE_MANAGER
-from orchestrator.store.claims import ClaimBook
-from tests.kubernetes.test_address_keeper import NEW, OLD, POOL, PREFER, TCP, UDP, service
+from tests.kubernetes.service_claims import SHOP, Leader
+from tests.kubernetes.services import NEW, OLD, POOL, PREFER, TCP, UDP, service
 
-SHOP = "Service/shops/shop"
 LISTED = {"assigned": [{"service": "shops/shop", "addresses": [OLD]}]}
 
 
 def shop(uid="new", version="200", **fields):
     return edited(service(**fields), metadata=BasicMetadata("shop", "shops", uid, version), created="2030")
-
-
-class Leader:
-    """A Service controller whose claims say that `shop` had OLD."""
-
-    def __init__(self, pool=POOL, pool_uid="new", status=None):
-        self.pool, self.book = pool, ClaimBook()
-        self.book.put(SHOP, Claim((OLD,), "web", uid="old", created="2030", version=100, pool_uid="old"))
-        obj = Object(Metadata("web", uid=pool_uid), status=status or {})
-        pools = PoolLookup(
-            {"web": pool}.get, bool, lambda: ("", ""), "", lambda _: obj.status, self.book, lambda _: obj
-        )
-        self.ranges, pools = [], replace(pools, metallb_ranges=lambda _: self.ranges, all_accepted=lambda: [pool])
-        api, clock = SimpleNamespace(in_group=str, group="networking.example.net"), SimpleNamespace(now=float)
-        self.controller = ServiceController(api, clock, lambda: 1, print, pools, list)
-
-    async def lists(self, *services, now_s=0.0):
-        await self.controller.informer._replace_cache({("shops", x.metadata.name): x for x in services}, "1")
-        self.controller.claim_sync.tick([self.pool], now_s)
-        return self.controller.offer("web")
-
-    def watches(self, new):
-        objects, key = self.controller.informer.objects, ("shops", new.metadata.name)
-        old, objects[key] = objects.get(key), new
-        self.controller._on_service(old, new)
-
-    def annotation(self, name, annotation=ADDRESSES_ANNOTATION):
-        bodies = (write.body for write in self.controller._plan((ANNOTATE, f"shops/{name}")))
-        return next((body["metadata"]["annotations"].get(annotation) for body in bodies if "metadata" in body), None)
 
 
 CASES = {

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from orchestrator.kube.inputs.endpoints import Endpoint
 from orchestrator.kube.inputs.service_probes import Candidates, TargetSelector, read_policy
 from orchestrator.kube.services.in_use import AddressesInUse
-from tests.kubernetes.test_pool_services import WEB, Leader, service
+from tests.kubernetes.pool_services import WEB, Leader, service
 
 POD = Endpoint("10.244.0.5", "gw-a")
 SHOP = service("shop", "10.79.0.9", "80/TCP")

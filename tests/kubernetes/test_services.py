@@ -27,6 +27,7 @@ from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANN
 from orchestrator.kube.services.service_annotations import annotations, pending_reason
 from orchestrator.kube.status import service_patches
 from orchestrator.manifests.loader import Intent
+from tests.kubernetes.services import using
 
 ADDRESSES = ("192.0.2.0", "192.0.2.1", "192.0.2.63", "192.0.2.64", "2001:db8::1")
 PREFIXES = ("192.0.2.0/26", "192.0.2.64/26", "2001:db8::/64")
@@ -42,14 +43,6 @@ def test_addresses_in_use_counts_shared_addresses_once(steps: list[tuple[str, fr
         taken = {ip_address(address) for each in have.values() for address in each}
         for prefix in PREFIXES:
             assert used.count(span(prefix)) == sum(address in ip_network(prefix) for address in taken)
-
-
-def using(**held: str) -> AddressesInUse:
-    """Services of the namespace `shops` with their addresses."""
-    used = AddressesInUse()
-    for name, addresses in held.items():
-        used.update(f"shops/{name}", frozenset(), frozenset(addresses.split()))
-    return used
 
 
 LAST = st.integers(0, 31).map(lambda n: f"192.0.2.{n}")

@@ -3,7 +3,7 @@
 import asyncio
 import json
 import random
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 
 import pytest
 import yaml
@@ -13,58 +13,29 @@ from orchestrator.cli.main import app
 from orchestrator.doctor.cluster import check_cluster
 from orchestrator.doctor.finding import Severity
 from orchestrator.kube.api.client import ApiError
-from orchestrator.kube.api.resources import GROUPS, POOLS
+from orchestrator.kube.api.resources import POOLS
 from orchestrator.kube.metallb.advertisements import resources
 from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, METALLB_ANNOTATION, POOL_ANNOTATION, WAITING
 from orchestrator.process.clock import BootClock
 from tests.kubernetes.chart import helm
-from tests.kubernetes.generated_services import manifest
 from tests.kubernetes.kubectl import (
-    GROUP,
     METALLB,
     OURS,
     address,
     annotations,
-    delete_all_objects,
     query_orchestrator,
     ready,
     reason,
 )
-from tests.kubernetes.recovery_model.cluster import ACCOUNT, Cluster, Watch
-from tests.kubernetes.recovery_model.manifests import addresses_of, kind_of
-from tests.kubernetes.test_controller import running_operator
+from tests.kubernetes.recovery_model.manifests import addresses_of
+from tests.kubernetes.takeover import FORCED, address_changes, cluster, create, operator
+
+__all__ = ["cluster", "operator"]
 
 L2, BGP = resources("metallb-system")
 OLD = "metallb.universe.tf/"
-FORCED = "networking.example.net/delete-in-use"
 PUBLIC = {"addresses": ["192.0.2.0/28"]}
 LAN = {"addresses": ["192.168.1.240-192.168.1.250"]}
-
-
-@pytest.fixture(scope="module")
-def cluster():
-    made = Cluster()
-    try:
-        made.start()
-        made.install()
-        made.start_metallb()
-        yield made
-    finally:
-        made.close()
-
-
-@pytest.fixture
-async def operator(cluster, tmp_path, monkeypatch):
-    """The orchestrator has only the rights of its account."""
-    async with running_operator(cluster.kubeconfig(), tmp_path, monkeypatch) as made:
-        await made.apply(GROUPS, "group", GROUP)
-        await made.orchestrators.start("orch-1", kubernetes={"kubeconfig": str(cluster.kubeconfig(ACCOUNT))})
-        yield made
-    cluster.kubectl("delete", f"--raw={OURS.path}?fieldSelector=metadata.name!=kubernetes")
-    cluster.run("annotate", "--overwrite", "eip", "--all", f"{FORCED}=yes")
-    await delete_all_objects(cluster.kubeconfig())
-    cluster.run("annotate", "--overwrite", "ipaddresspools", "--all", "--namespace=metallb-system", f"{FORCED}=yes")
-    cluster.kubectl("delete", "ipaddresspools,l2advertisements,bgpadvertisements", "--all", "-nmetallb-system")
 
 
 async def bgplb(operator, *words, code=0):
@@ -72,14 +43,6 @@ async def bgplb(operator, *words, code=0):
     done = await asyncio.to_thread(CliRunner().invoke, app, arguments, catch_exceptions=False)
     assert done.exit_code == code, done.output
     return done.output
-
-
-async def create(operator, name, notes=None, policy="SingleStack", families="", **spec):
-    """Apply a Service that knows nothing of bgplb, and return its addresses."""
-    body = manifest(name, "", policy, families)
-    body["metadata"]["annotations"], body["spec"] = notes or {}, body["spec"] | spec
-    await operator.api.apply(f"{OURS.path}/{name}", body, "kubectl")
-    return address(await operator.until(OURS, name, address, f"{name} has an address"))
 
 
 async def annotate(operator, resource, name, notes):
@@ -99,27 +62,6 @@ async def authored(operator):
         for resource in (OURS, METALLB)
         for name, each in (await listed(operator, resource)).items()
     }
-
-
-@asynccontextmanager
-async def address_changes(operator):
-    """Yield the list of all later versions of Services in which one that had addresses has others, or none."""
-    changes = []
-
-    def on_event(ref, old, new):
-        if kind_of(ref) == "service" and new is not None and addresses_of(old) not in (set(), addresses_of(new)):
-            changes.append((ref, addresses_of(old), addresses_of(new)))
-
-    watch = Watch(operator.api, on_event)
-    await watch.start()
-    try:
-        yield changes
-        # MetalLB works in order, so it has judged every Service once it has served a new one.
-        await operator.apply(METALLB, "last", {"addresses": ["10.9.9.9/32"], "autoAssign": False})
-        await create(operator, "last", {METALLB_ANNOTATION: "last"})
-        watch.has_reached({})
-    finally:
-        await watch.stop()
 
 
 async def three_services(operator, notes=None):

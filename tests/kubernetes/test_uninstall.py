@@ -17,10 +17,10 @@ from orchestrator.kube.services.service import ADDRESSES_ANNOTATION, SERVED
 from tests.docs.pages import read_page
 from tests.kubernetes.chart import CHART, helm
 from tests.kubernetes.cluster import ControlPlane
+from tests.kubernetes.guide import NODES, SYSTEM, GuideRunner
 from tests.kubernetes.kubectl import GROUP, OURS, WEB, Operator, address, annotations, condition_of, ready
-from tests.kubernetes.test_controller import running_operator
-from tests.kubernetes.test_install import NODES, SYSTEM, GuideRunner
-from tests.kubernetes.test_metallb import serve
+from tests.kubernetes.metallb import serve
+from tests.kubernetes.operators import running_operator
 from tests.waiting import until
 from tests.wiring.box import BGPLB, REPOSITORY
 

@@ -9,7 +9,7 @@ from bgplb_lab import control
 from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab
 
-from tests.monitoring.test_alerts import ALERTS
+from tests.monitoring.files import ALERTS
 from tests.pinned import pinned
 
 ASK = "import sys, urllib.request as u; print(u.urlopen(sys.argv[1] + u.quote(sys.argv[2])).read().decode())"

@@ -35,6 +35,12 @@ TOOLS = "ufw nftables wireguard-tools"
 FOOTPRINT = """find /etc /var/lib /run -path '*bgplb*' | sort; cat /etc/ufw/user.rules /etc/ufw/user6.rules
 systemctl list-units --all --quiet 'bgplb*' etcd.service --state=active,failed; ss -Hlntu; nft list tables
 ip -o link | grep bgplb || true; for v in 4 6; do ip -$v rule; ip -$v route show table all proto 77; done"""
+CONNECT = """\
+import socket, sys, time
+began = time.monotonic()
+socket.create_connection((sys.argv[1], int(sys.argv[2])), 2)
+print(1000 * (time.monotonic() - began))
+"""
 
 
 def gateway_node(machine: Host) -> Host:
@@ -189,3 +195,7 @@ class RentedServerLab(Lab):
         lab = cls(f"{name}{os.getpid()}", folder, *arguments)
         with closing(lab.server), or_skip(), running_lab(lab):
             yield lab
+
+
+def connect_ms(lab: Lab, machine: str, address: str, port: int) -> float:
+    return float(lab.run_on(machine, lab.programs.python, "-c", CONNECT, address, str(port)))

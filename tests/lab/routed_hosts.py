@@ -89,6 +89,7 @@ for _ in sys.stdin:
             pass
     print(sum(alive(sock, deadline) for sock in held), flush=True)
 """
+POOL = "expose-host-192-168-1-20"
 
 
 def with_ipv6(topology):
@@ -177,3 +178,7 @@ class Connections:
 
     def close(self):
         self._process.communicate(timeout=30)
+
+
+def other(gateway):
+    return next(name for name in GATEWAYS if name != gateway)

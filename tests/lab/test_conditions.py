@@ -12,7 +12,7 @@ from bgplb_lab.pods.nodes import VXLAN_PORT
 from bgplb_lab.probes import ProbeRun
 from bgplb_lab.topology import FABRIC, LOCAL_PROGRAMS, Role
 
-from tests.lab.test_checks import GOOD
+from tests.lab.measurements import GOOD
 
 LONG = Conditions(rtt_ms=300, jitter_percent=10)
 

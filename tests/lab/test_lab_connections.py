@@ -2,34 +2,37 @@
 
 import json
 import os
-import re
-import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import yaml
-from bgplb_lab import control, demo, observe
-from bgplb_lab.addresses import POOL, SERVICE, SERVICE_IPV6, SERVICES, TCP_PORT, UDP_PORT
+from bgplb_lab import demo, observe
+from bgplb_lab.addresses import POOL, SERVICES
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
 
 from dataplane.sync.fence import HUNG_AFTER_S, LIFETIME_S
 from tests.lab import flows, placements
+from tests.lab.held_connections import (
+    AFTER_MS,
+    CONNECTIONS,
+    EVERY_MS,
+    SESSION_ADDRESSES,
+    held,
+    held_by,
+    run_workload,
+    stop_control_plane,
+)
 from tests.lab.lifecycle import need_machine, running_lab
 from tests.lab.placements import OVERLAY, PLACEMENTS, ROUTED
 from tests.lab.status import wait_status, wait_verdict
-from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
-SESSION_ADDRESSES = ["10.10.0.200", "fd10::200"]
-CONNECTIONS, EVERY_MS, FIRST_PORT = 100, 200, 20_000
 SERVING = ("echo-tcp",)
 LOCAL_TABLE = 255
-AFTER_MS = 4000
-"""How long traffic continues after a move. A UDP stream that the move broke has a gap of about this length."""
 
 
 @pytest.fixture(scope="module")
@@ -47,21 +50,6 @@ def session_lab(whole_lab: Lab) -> Lab:
     manifest["spec"]["sessionAddresses"] = SESSION_ADDRESSES
     (whole_lab.disk_folder / "manifests" / name).write_text(yaml.safe_dump(manifest))
     return whole_lab
-
-
-def held(lab: Lab, gateway: str) -> list[str]:
-    listing = lab.run_on(gateway, "ip", "address")
-    return [address for address in SESSION_ADDRESSES if address in listing]
-
-
-def held_by(lab: Lab, gateway: str | None) -> None:
-    """Wait until that gateway has all session addresses and no other running one has any."""
-
-    def so() -> bool | None:
-        running = lab.pids().keys() & set(lab.topology.gateways)
-        return all(held(lab, name) == (SESSION_ADDRESSES if name == gateway else []) for name in running) or None
-
-    control.wait_for(f"{gateway} alone to hold the session addresses", so, 30.0)
 
 
 def wait_protected(lab: Lab) -> None:
@@ -83,43 +71,6 @@ def min_survivors(event: str, survivors: dict[int, tuple[int, int]]) -> int:
     for port, (tcp, udp) in survivors.items():
         print(f"{event}: {PLACEMENTS[port].kind} on {PLACEMENTS[port].node}: {tcp} TCP and {udp} UDP survive")
     return min(map(min, survivors.values()))
-
-
-def stop_control_plane(lab: Lab) -> None:
-    faults.inject(lab, "orchestrators-stop", "all")
-    faults.inject(lab, "etcd-stop", "all")
-
-
-def replicated(lab: Lab) -> bool:
-    """Whether every gateway's conntrack table has all of the workload's TCP connections."""
-    ports = set(map(str, range(FIRST_PORT, FIRST_PORT + CONNECTIONS)))
-    query = ("conntrack", "-L", "-p", "tcp", "--state", "ESTABLISHED", "--dport", str(TCP_PORT), "--reply-dst")
-    tables = (lab.run_on(name, *query, address) for name in lab.topology.gateways for address in SESSION_ADDRESSES)
-    return all(ports <= set(re.findall(r"sport=(\d+)", table)) for table in tables)
-
-
-def run_workload(lab: Lab, happen: Callable[[], object]) -> dict[str, Any]:
-    """Run `happen` under open connections, and return the client's counts."""
-    arguments = map(str, (CONNECTIONS, EVERY_MS, FIRST_PORT, f"{TCP_PORT},{UDP_PORT}"))
-    script = lab.programs.script("sessions", *arguments, SERVICE, SERVICE_IPV6)
-    process = subprocess.Popen(
-        control.nsenter(lab.pid("client"), script, all_namespaces=True),
-        stdin=subprocess.PIPE,
-        stdout=subprocess.PIPE,
-        text=True,
-    )
-    try:
-        assert process.stdout is not None
-        assert process.stdout.readline() == "ready\n"
-        until(lambda: replicated(lab), "every gateway to track the connections", 30.0)
-        happen()
-        time.sleep(AFTER_MS / 1000)
-        found: dict[str, Any] = json.loads(process.communicate("", timeout=30)[0])
-    finally:
-        process.kill()
-        process.wait()
-    print(found)
-    return found
 
 
 def test_planned_moves_reset_no_connection_despite_client_port_reuse(session_lab: Lab, pair: tuple[str, str]) -> None:

@@ -15,9 +15,9 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.topology import LOCAL_PROGRAMS, Auth, Profile
 
 from tests.compat import releases
+from tests.lab.held_connections import SESSION_ADDRESSES, held_by, run_workload, stop_control_plane
 from tests.lab.lifecycle import need_machine, running_lab
 from tests.lab.status import wait_verdict
-from tests.lab.test_lab_connections import SESSION_ADDRESSES, held_by, run_workload, stop_control_plane
 from tests.lab.versions import in_order, moved, replace_daemon
 from tests.waiting import until
 

@@ -19,9 +19,9 @@ from cryptography.x509 import load_pem_x509_certificate
 from orchestrator.client.errors import ExitCode
 from orchestrator.pki.authority import Authority
 from orchestrator.version import RELEASE
-from tests.contract.kernel.test_ufw import DOCKER
-from tests.docs.pages import read_page
+from tests.contract.kernel.docker_gateway import DOCKER
 from tests.host_step import HIDDEN
+from tests.lab.container_guide import AT_BOOT, CHECK, LOAD, REMOVE, RUN, UP, USE_PODMAN
 from tests.packages import built
 from tests.packages.home_site import CLIENT, GATEWAYS, GREET, PUBLIC, SERVER, SERVICE, download, fetch_from
 from tests.packages.quick_start import QuickStart, join_command
@@ -31,9 +31,6 @@ from tests.style.sources import REPOSITORY
 
 pytestmark = [pytest.mark.root, pytest.mark.lab]
 
-PAGE = read_page("docs/guides/container.md")
-LOAD, RUN, AT_BOOT, CHECK = PAGE.section("Start").blocks("sh")
-(UP, USE_PODMAN), (REMOVE,) = (PAGE.section(name).blocks("sh") for name in ("Compose", "Remove"))
 COMPOSE = f"{USE_PODMAN}\n{UP}"
 IMAGE, VOLUME = f"bgplb:{RELEASE}", "/var/lib/containers/storage/volumes/bgplb/_data"
 TOOLS = "podman", "docker-compose", "crun", "netavark", "nftables"

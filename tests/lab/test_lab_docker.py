@@ -6,7 +6,7 @@ import re
 import pytest
 from bgplb_lab.pods import images
 
-from tests.lab.test_lab_container import CHECK, LOAD, REMOVE, RUN, UP
+from tests.lab.container_guide import CHECK, LOAD, NESTED, REMOVE, RUN, UP
 from tests.packages.home_site import PUBLIC, SERVER, SERVICE, download
 from tests.packages.quick_start import QuickStart
 from tests.pinned import outside_time_limit
@@ -15,8 +15,6 @@ from tests.style.sources import REPOSITORY
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
 
 GATEWAY = "gw-a"
-NESTED = {"storage-driver": "vfs", "exec-opts": ["native.cgroupdriver=cgroupfs"]}
-"""The hosts are containers themselves, on an overlay and without D-Bus."""
 NETWORK = "ls /sys/class/net; iptables-save; nft list tables"
 
 

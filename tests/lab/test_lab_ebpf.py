@@ -1,12 +1,10 @@
 """The chart on real nodes without kube-proxy, beside the eBPF stand-ins. The tests share a cluster and run in order."""
 
 import json
-import os
 import time
-from collections.abc import Iterator
 
 import pytest
-from bgplb_lab import addresses, cluster, demo, kubectl, observe, standard, verify
+from bgplb_lab import addresses, cluster, demo, kubectl, observe, verify
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.faults import links
 from bgplb_lab.lab import Lab
@@ -15,18 +13,12 @@ from bgplb_lab.topology import Cni
 
 from fsm.health.platform_settings import CALICO_TUNNELS, CILIUM_DSR, CILIUM_TUNNELS
 from tests import speed
-from tests.lab.lifecycle import lab_options, need_machine, or_skip, running_lab
+from tests.lab.ebpf_lab import lab, wait_not_ok
 from tests.lab.status import wait_status
 
+__all__ = ["lab"]
+
 pytestmark = [pytest.mark.root, pytest.mark.lab]
-
-
-@pytest.fixture(scope="module", params=[Cni.CALICO_EBPF, Cni.CILIUM])
-def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
-    need_machine()
-    topology = standard.topology(lab_options(pods=True, cni=request.param, health_check=True))
-    with or_skip(), running_lab(Lab(f"ebpf{os.getpid()}", print, topology)) as lab:
-        yield lab
 
 
 def wait_ok(lab: Lab) -> dict:
@@ -35,10 +27,6 @@ def wait_ok(lab: Lab) -> dict:
         return status["verdict"]["word"] == "OK" and pool.get("health_check") == pool.get("service_probe") == "passing"
 
     return wait_status(lab, "status OK", proven)
-
-
-def wait_not_ok(lab: Lab, text: str) -> dict:
-    return wait_status(lab, text, lambda status: status["verdict"]["word"] != "OK" and text in json.dumps(status))
 
 
 def conditions(status: dict) -> set[str]:

@@ -19,9 +19,9 @@ from bgplb_lab.standard import Family
 from orchestrator.edge.fallback import LEADER_WAIT_S
 from orchestrator.edge.journal import EdgeJournal
 from orchestrator.edge.state import EdgeState
+from tests.lab.held_connections import SESSION_ADDRESSES, held_by
 from tests.lab.lifecycle import lab_options
-from tests.lab.test_lab_connections import SESSION_ADDRESSES, held_by
-from tests.lab.test_lab_manual import set_failover_mode
+from tests.lab.pools import set_failover_mode
 from tests.lab.under_fault import (
     DETECTION_MS,
     LONG_S,

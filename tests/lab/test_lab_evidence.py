@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from tests.lab.lifecycle import need_machine
-from tests.style.test_evidence import run_pytest
+from tests.style.inner_pytest import run_pytest
 
 pytestmark = pytest.mark.lab
 

@@ -26,15 +26,16 @@ from bgplb_lab.errors import LabError
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.faults.services import processes_in
 from bgplb_lab.lab import Lab
-from bgplb_lab.probes import ProbeRun, RouteWatch
+from bgplb_lab.probes import RouteWatch
 from bgplb_lab.standard import FAILOVER_NICE, Family
 from bgplb_lab.topology import Auth
 
 from tests import speed
 from tests.lab.leak_scanner import COMMAND
 from tests.lab.lifecycle import lab_options
+from tests.lab.login_lab import assert_access_is_enforced
+from tests.lab.pools import nothing_lost
 from tests.lab.prometheus import Prometheus
-from tests.lab.test_lab_login import assert_access_is_enforced
 from tests.lab.under_fault import OTHER, QUIET_PROBES, outage_target, quiet_prober, states_entered
 from tests.waiting import until
 
@@ -55,12 +56,6 @@ def lab(whole_lab: Lab) -> Lab:
 @pytest.fixture
 def before(healthy: dict[str, Any]) -> dict[str, Any]:
     return healthy
-
-
-def nothing_lost(run: ProbeRun) -> None:
-    """Every probe answered; a failure names the numbers."""
-    lost = [number for number, arrived in enumerate(run.arrived_ns) if arrived is None]
-    assert lost == [], f"{len(lost)} of {len(run.sent_ns)} lost, {run.counts}"
 
 
 def test_lab_etcd_rejects_clients_without_valid_credentials(lab: Lab, before: dict[str, Any]) -> None:

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 from bgplb_lab import configs, control, observe
-from bgplb_lab.addresses import POOL_PREFIXES, TCP_PORT, UDP_PORT
+from bgplb_lab.addresses import TCP_PORT, UDP_PORT
 from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, move_pool, wait_for_move
 from bgplb_lab.errors import LabError
@@ -14,25 +14,10 @@ from bgplb_lab.standard import Family
 
 from birdctl.render import SIGNAL_TABLE
 from tests import speed
+from tests.lab.pools import IPV6, without_ipv6, write_pool_manifest
 from tests.lab.under_fault import OTHER, QUIET_PROBES, quiet_prober, states_entered
 
-IPV4, IPV6 = POOL_PREFIXES
-
 Settled = dict[str, Any]
-
-
-def without_ipv6() -> str:
-    """The pool's manifest with its IPv4 prefix alone."""
-    spec = {name: value for name, value in configs.POOL["spec"].items() if name != "aggregateIPv6"}
-    return configs.to_yaml({**configs.POOL, "spec": {**spec, "addresses": [IPV4]}})
-
-
-def write_pool_manifest(lab: Lab, text: str) -> None:
-    """Let the manifests say this of the pool."""
-    path = lab.disk_folder / "manifests" / f"{lab.topology.pool}.yaml"
-    draft = path.with_suffix(".new")
-    draft.write_text(text, encoding="utf-8")
-    draft.replace(path)
 
 
 def announced(lab: Lab, prefix: str) -> bool | None:

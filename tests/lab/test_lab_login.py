@@ -3,35 +3,27 @@
 The lab of `test_lab_failover.py` does so too, by certificate.
 """
 
-import os
 import stat
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from bgplb_lab import credentials, observe, standard
 from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.demo import EDGE, MOVE_TIMEOUT_S, OWNER, PowerCut, cut_and_return, drain_back, settle_at_owner
-from bgplb_lab.errors import LabError
-from bgplb_lab.etcdctl import etcdctl
 from bgplb_lab.faults import control_plane
 from bgplb_lab.faults.control_plane import Component, ControlPlaneOutage
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
 from bgplb_lab.topology import Auth
 
-from tests.lab.lifecycle import lab_options, running_lab
+from tests.lab.lifecycle import lab_options
+from tests.lab.login_lab import assert_access_is_enforced, lab
+
+__all__ = ["lab"]
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(180)]
 
 GUARDED = (Auth.CERTIFICATE, Auth.PASSWORD)
-
-
-@pytest.fixture
-def lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
-    """A lab of one test's own; the parameter says how daemons log in."""
-    with running_lab(Lab(f"t{os.getpid()}", print, standard.topology(lab_options(auth=request.param)))) as lab:
-        yield lab
 
 
 def fail_over(lab: Lab, missing: Component) -> PowerCut:
@@ -48,20 +40,6 @@ def fail_over(lab: Lab, missing: Component) -> PowerCut:
     drain = drain_back(lab, 2_500, 500)
     assert (drain.counts.sent, drain.counts.lost) == (2_500, 0)
     return cut
-
-
-def assert_access_is_enforced(lab: Lab) -> None:
-    """Check that missing or wrong credentials are rejected, so the failover really ran under access control."""
-    command = ("env", "ETCDCTL_API=3", "etcdctl", f"--endpoints={lab.topology.etcd_urls['etcd-1']}")
-    ask = ("get", "--prefix", "/bgplb/v1/leader")
-    with pytest.raises(LabError):
-        lab.run_on("orch-1", *command, "--cacert=/etc/bgplb/ca.pem", *ask)
-    if lab.topology.auth is Auth.CERTIFICATE:
-        operator = ("--cacert=/etc/bgplb/ca.pem", "--cert=/etc/bgplb/operator.pem", "--key=/etc/bgplb/operator.key")
-        assert "/bgplb/v1/leader" in lab.run_on("orch-1", *command, *operator, *ask)
-        with pytest.raises(LabError, match="permission denied"):
-            lab.run_on("orch-1", *command, *operator, "put", "/bgplb/v1/leader", "x")
-    assert "/bgplb/v1/leader" in etcdctl(lab, *ask)
 
 
 @pytest.mark.chaos

@@ -13,20 +13,12 @@ from bgplb_lab.probes import Prober, RouteWatches
 from bgplb_lab.recorders import OwnerRecorder, StatusRecorder
 from bgplb_lab.standard import Options
 
+from tests.lab.rented_server import connect_ms
+
 NETWORK = replace(WAN, rtt_ms=160)
 OPTIONS = Options(network=NETWORK)
-CONNECT = """\
-import socket, sys, time
-began = time.monotonic()
-socket.create_connection((sys.argv[1], int(sys.argv[2])), 2)
-print(1000 * (time.monotonic() - began))
-"""
 
 pytestmark = pytest.mark.timeout(240)
-
-
-def connect_ms(lab: Lab, machine: str, address: str, port: int) -> float:
-    return float(lab.run_on(machine, lab.programs.python, "-c", CONNECT, address, str(port)))
 
 
 @pytest.mark.chaos

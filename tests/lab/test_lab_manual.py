@@ -3,26 +3,19 @@
 from collections.abc import Iterator
 
 import pytest
-from bgplb_lab import configs, control, observe
+from bgplb_lab import control, observe
 from bgplb_lab.demo import MOVE_TIMEOUT_S, OWNER, READY_TIMEOUT_S, move_pool, settle_at_owner
 from bgplb_lab.errors import TimedOut
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 
+from tests.lab.pools import set_failover_mode
 from tests.lab.under_fault import OTHER
 
 pytestmark = pytest.mark.chaos
 
 STILL_S = 3.0
 """Three times what the edge takes to move a pool by itself."""
-
-
-def set_failover_mode(lab: Lab, how: str) -> None:
-    """Let the pool's manifest say how it fails over."""
-    path = lab.disk_folder / "manifests" / f"{lab.topology.pool}.yaml"
-    draft = path.with_suffix(".new")
-    draft.write_text(configs.to_yaml({**configs.POOL, "spec": {**configs.POOL["spec"], "failover": how}}))
-    draft.replace(path)
 
 
 def conditions(lab: Lab) -> set[str]:

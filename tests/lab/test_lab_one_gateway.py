@@ -4,8 +4,8 @@ import pytest
 from bgplb_lab.demo import EDGE
 
 from tests.lab.home import ECHO, home_lab
+from tests.lab.standing_lab import stop_agent
 from tests.lab.status import wait_verdict
-from tests.lab.test_lab_verdict import stop_agent
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(200)]
 

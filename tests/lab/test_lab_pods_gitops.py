@@ -9,7 +9,7 @@ from bgplb_lab import control, kubectl
 from bgplb_lab.pods import chart
 
 from tests.contract.auth.server import helm_values
-from tests.lab.test_lab_pods_upgrade import SMALL, ReleasedChartLab, wait_ok
+from tests.lab.released_chart import SMALL, ReleasedChartLab, wait_ok
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(1200)]
 

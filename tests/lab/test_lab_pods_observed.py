@@ -15,9 +15,9 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.pods import chart, events
 from bgplb_lab.topology import Cni
 
+from tests.lab.ebpf_lab import wait_not_ok
 from tests.lab.lifecycle import lab_options, need_machine, or_skip, running_lab
 from tests.lab.status import read_status, wait_status
-from tests.lab.test_lab_ebpf import wait_not_ok
 from tests.waiting import throughout
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]

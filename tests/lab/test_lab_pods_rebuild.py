@@ -16,8 +16,8 @@ from bgplb_lab.topology import ProxyMode
 
 from tests.docs.pages import read_page
 from tests.kubernetes.generated_services import manifest
+from tests.lab.released_chart import wait_ok
 from tests.lab.rented_server import RentedServerLab
-from tests.lab.test_lab_pods_upgrade import wait_ok
 from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(1200)]

@@ -23,8 +23,7 @@ from bgplb_lab.topology import ProxyMode
 from tests import speed
 from tests.docs.pages import read_page
 from tests.lab.busy_connections import DOWNLOAD_SERVER, BusyConnections
-from tests.lab.rented_server import SITE, RentedServerLab
-from tests.lab.test_lab_long_path import connect_ms
+from tests.lab.rented_server import SITE, RentedServerLab, connect_ms
 from tests.notify.receivers import HttpReceiver, inside
 
 pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]

@@ -16,8 +16,7 @@ from bgplb_lab.topology import ProxyMode
 
 from tests.docs.pages import read_page
 from tests.lab.lifecycle import need_prerequisites, or_skip, running_lab
-from tests.lab.rented_server import RentedServerLab
-from tests.lab.test_lab_long_path import connect_ms
+from tests.lab.rented_server import RentedServerLab, connect_ms
 from tests.name_server import NAME, SECRET, Knot
 from tests.packages.quick_start import join_command
 from tests.waiting import until

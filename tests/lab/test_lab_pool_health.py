@@ -6,8 +6,8 @@ from bgplb_lab import configs, control, observe
 from bgplb_lab.addresses import SERVICE, SERVICE_IPV6, TCP_PORT
 from bgplb_lab.demo import EDGE, OWNER
 
+from tests.lab.pools import without_ipv6, write_pool_manifest
 from tests.lab.status import wait_verdict
-from tests.lab.test_lab_ipv6 import without_ipv6, write_pool_manifest
 from tests.lab.under_fault import OTHER, states_entered
 from tests.waiting import until
 

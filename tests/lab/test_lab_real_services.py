@@ -8,16 +8,17 @@ import os
 import time
 
 import pytest
+from bgplb_lab.addresses import CLIENT
 from bgplb_lab.home import PUBLIC, SERVICE_HOST
 
 from orchestrator.status.verdict import verdict
 from tests import speed
 from tests.host_step import HIDDEN
+from tests.lab.exposing_lab import SERVER, ask
 from tests.lab.home import SERVICE, home_lab
 from tests.lab.real_services import GATEWAYS, start_mariadb, start_nginx, start_sshd
 from tests.lab.routed_hosts import expose
 from tests.lab.status import read_status, seconds_to_verdict, wait_verdict
-from tests.lab.test_lab_expose import CLIENT, SERVER, ask
 from tests.unpacked import Podman, Unpacked
 from tests.waiting import until_equal
 

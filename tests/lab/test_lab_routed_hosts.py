@@ -20,7 +20,7 @@ from tests.lab.real_services import start_nginx, start_sshd
 from tests.lab.routed_hosts import (
     ASK,
     CLIENT_IPV6,
-    GATEWAYS,
+    POOL,
     PORT,
     PUBLIC_IPV6,
     SERVER,
@@ -28,6 +28,7 @@ from tests.lab.routed_hosts import (
     Connections,
     expose,
     install_routes,
+    other,
     routed_lab,
     seen_as,
 )
@@ -36,7 +37,6 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
 
-POOL = "expose-host-192-168-1-20"
 FAMILIES = [(SERVICE, PUBLIC, CLIENT), (SERVICE_IPV6, PUBLIC_IPV6, CLIENT_IPV6)]
 
 
@@ -49,10 +49,6 @@ def lab(tmp_path_factory):
 def verdict(lab):
     found = lab.status()["verdict"]
     return f"{found['word']} {found['reasons']}"
-
-
-def other(gateway):
-    return next(name for name in GATEWAYS if name != gateway)
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ from bgplb_lab.demo import EDGE
 from tests.host_step import HIDDEN
 from tests.lab.home import ECHO, home_lab
 from tests.lab.missing_modules import EXPRESSIONS, refuse
-from tests.lab.test_lab_verdict import agent_of
+from tests.lab.standing_lab import agent_of
 from tests.waiting import until_equal
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]

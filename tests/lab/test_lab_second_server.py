@@ -20,15 +20,16 @@ from tests.lab.home import ECHO, SERVICE, home_lab
 from tests.lab.routed_hosts import (
     CLIENT_IPV6,
     GATEWAYS,
+    POOL,
     PORT,
     SERVICE_IPV6,
     Connections,
     expose,
     install_routes,
+    other,
     seen_as,
     with_ipv6,
 )
-from tests.lab.test_lab_routed_hosts import POOL, other
 from tests.waiting import until
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]

@@ -27,7 +27,7 @@ from tests.compat.surface import json_keys
 from tests.host_step import HIDDEN
 from tests.lab.home import ASK, ECHO, HomeLab, home_lab
 from tests.lab.lifecycle import running_lab
-from tests.lab.test_lab_failover import nothing_lost
+from tests.lab.pools import nothing_lost
 from tests.lab.versions import change_all, in_order, moved, other_version, replace_daemon, start_daemon, stop_daemon
 from tests.waiting import until
 

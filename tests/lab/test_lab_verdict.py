@@ -11,32 +11,21 @@ from bgplb_lab.topology import Service
 
 from orchestrator.client.errors import ExitCode
 from tests.host_step import HIDDEN
-from tests.lab.home import ECHO, SERVICE, home_lab
+from tests.lab.exposing_lab import SERVER
+from tests.lab.home import ECHO, SERVICE
 from tests.lab.real_services import start_mariadb, start_nginx, start_sshd
 from tests.lab.routed_hosts import expose
+from tests.lab.standing_lab import agent_of, lab, standing_lab, stop_agent
 from tests.lab.status import wait_verdict
-from tests.lab.test_lab_expose import SERVER
 from tests.unpacked import Unpacked
 from tests.waiting import until_equal
+
+__all__ = ["lab", "standing_lab"]
 
 pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
 LOSSY = """add table ip lossy; add chain ip lossy in { type filter hook prerouting priority -300; };
 add rule ip lossy in ip saddr 198.18.0.0/15 tcp flags syn numgen inc mod 33 0 drop"""
-
-
-@pytest.fixture(scope="module")
-def standing_lab():
-    with home_lab("verdict") as running:
-        yield running
-
-
-@pytest.fixture
-def lab(standing_lab):
-    yield standing_lab
-    for file in (standing_lab.disk_folder / "manifests").glob("expose-*"):
-        file.unlink()
-    until_equal(lambda: standing_lab.status()["pools"], [])
 
 
 @pytest.fixture
@@ -90,15 +79,6 @@ def test_verdict_is_ok_for_a_service_set_up_on_one_gateway_but_not_after_an_inst
     until_equal(lambda: lab.status()["verdict"]["word"], "OUTAGE")
     assert "ActiveHealthy" not in bgplb("status", ExitCode.CHECK_FAILED)
     assert "is not served" in bgplb("verify failover", ExitCode.REFUSED)
-
-
-def agent_of(lab, host):
-    return next(each.name for each in lab.host(host).services if each.daemon_of_ours and "bird" not in each.name)
-
-
-def stop_agent(lab, host):
-    lab.command(host, {"cmd": "stop", "name": agent_of(lab, host)})
-    until_equal(lambda: next(x["agent"] for x in lab.status()["gateways"] if x["name"] == host), "expired")
 
 
 def wait_for_incident(lab, text):

@@ -9,7 +9,7 @@ from fsm.records.address_lists import ListRef
 from fsm.records.forwarding import PortMapping
 from orchestrator.leader.address_lists import ListDistributor
 from orchestrator.manifests.list_files import parse_ranges
-from tests.leader.test_intent_writes import GROUP, MAIL, WEB, put, store
+from tests.leader.intent import GROUP, MAIL, WEB, put, store
 
 SPAM = parse_ranges("203.0.113.0/24")
 LISTS = {SPAM.digest: SPAM}

@@ -6,36 +6,16 @@ import pytest
 
 from fsm.placement import rank
 from fsm.pool.affinity import REJOIN_AFTER_S
-from fsm.records.forwarding import HOST, Forward, PortMapping
-from fsm.records.return_routes import gateway_digest
-from tests.leader.model import KEYS, Gateway, World, group, other, pool, settled
+from fsm.records.forwarding import HOST, PortMapping
+from tests.leader.model import World, group, other, settled
+from tests.leader.placement import NAS, THREE, TWO, failing, port, request, wait
 from tests.leader.status import status
 
-NAS, TWO, THREE = "192.168.1.20", ("gw-a", "gw-b"), ("gw-a", "gw-b", "gw-c")
-
-
-def port(number, host=NAS, **fields):
-    forward = Forward(f"192.0.2.{number}", "tcp", number, number, host, number)
-    return pool(f"p{number}", f"{forward.address}/32", forwards=(forward,), **fields)
+__all__ = ["failing"]
 
 
 def ports(host=NAS, **fields):
     return [port(number, host, **fields) for number in range(1, 9)]
-
-
-@pytest.fixture(autouse=True)
-def failing(monkeypatch):
-    """The (pool, gateway) pairs whose health check fails."""
-    pairs, plain = set(), Gateway.pool_report
-
-    def report(self, name):
-        result, command = "failing" if (name, self.name) in pairs else "passing", self.commands[name]
-        return replace(
-            plain(self, name), service=result, forwarded=gateway_digest(command.forwards, (), outbound=False)
-        )
-
-    monkeypatch.setattr(Gateway, "pool_report", report)
-    return pairs
 
 
 def owners(world, pools=None):
@@ -44,20 +24,6 @@ def owners(world, pools=None):
 
 def moves(world):
     return sum(entry.event == "MoveWanted" for each in ports() for entry in world.history(each.name))
-
-
-async def wait(world, leader, seconds=REJOIN_AFTER_S + 5):
-    for _ in range(int(seconds / 5)):
-        await world.round(leader, ticks=11, step_s=0.5)
-        leader.reconcile_all()
-    await world.round(leader, ticks=2)
-
-
-async def request(world, leader, *words, alone=False):
-    asked = world.submit(*words)
-    world.put(KEYS.request(asked), replace(world.answer(asked), alone=alone))
-    await world.round(leader, ticks=3)
-    return world.answer(asked)
 
 
 @pytest.mark.parametrize("host", [NAS, ""])

@@ -11,7 +11,7 @@ from fsm.records.egress import MAX_CLAIMED_PREFIXES, InnerClaim
 from orchestrator.leader.requests import decide
 from orchestrator.status.egress import egress_notes
 from orchestrator.store.identity.generation import Meta
-from tests.leader.test_egress import MAIL, ONE, WEB, Store, attachment_on
+from tests.leader.egress_records import MAIL, ONE, WEB, Store, attachment_on
 
 EVERYTHING = InnerClaim(("100.64.0.0/29",), ("gw-a", "node-9"))
 FIRST = first_index("new", 6)

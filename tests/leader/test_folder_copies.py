@@ -5,7 +5,7 @@ import pytest
 from fsm.records import LeaderStatus
 from orchestrator.manifests.loader import Intent
 from tests.leader.model import group, pool, settled
-from tests.leader.test_notes import KEY, register
+from tests.leader.registrations import KEY, register
 
 WEB, MAIL, NEWS = pool("web", "192.0.2.1/32"), pool("mail", "192.0.2.2/32"), pool("news", "192.0.2.3/32")
 

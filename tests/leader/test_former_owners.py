@@ -9,10 +9,12 @@ from fsm.records import AgentRecord, EdgePool, EdgePoolReport, NodePool, NodeRep
 from fsm.records.cluster import LocalService, PoolServices
 from fsm.records.finishing import KEEPS_CONNECTIONS, MAX_FORMER_OWNERS, Remaining
 from fsm.types import END_CONNECTIONS_VERB
+from tests.leader.houses import houses
 from tests.leader.model import KEYS, MAIL, WEB, World, group, other, pool, settled
+from tests.leader.placement import failing, port, wait
 from tests.leader.status import status
-from tests.leader.test_affinity import failing, port, wait  # noqa: F401 - a fixture
-from tests.leader.test_homes import houses
+
+__all__ = ["failing"]
 
 SESSION = ("192.168.1.200",)
 
@@ -169,7 +171,7 @@ async def test_connections_stay_if_they_do_not_use_the_session_address(kind, abo
     assert (command(world).former[0].keeps_all, bool(command(world).portable)) == (keeps_all, True)
 
 
-async def test_udp_flows_leave_a_gateway_whose_service_fails(failing):  # noqa: F811
+async def test_udp_flows_leave_a_gateway_whose_service_fails(failing):
     world, leader = await settled(group(), port(1, host=""))
     old = await move(world, leader, "p1")
     assert command(world, "p1").former[0].keeps_udp

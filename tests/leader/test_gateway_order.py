@@ -8,8 +8,10 @@ from fsm.placement import rank
 from fsm.records import NodePool
 from fsm.records.forwarding import Forward
 from tests.leader.model import KEYS, World, group, pool, settled
+from tests.leader.placement import THREE, TWO, conditions, failing, holders, moves, port, request, wait
 from tests.leader.status import status
-from tests.leader.test_affinity import THREE, TWO, failing, port, request, wait  # noqa: F401 - a fixture
+
+__all__ = ["failing"]
 
 DELAY_S = 10
 FIRST, SECOND = reversed(rank("web", TWO))
@@ -23,23 +25,6 @@ def web(*gateways, **fields):
 
 def site(*gateways, **fields):
     return group(*gateways, failback_delay_s=DELAY_S, **fields)
-
-
-def moves(world, name="web"):
-    return [
-        each.move_reason or each.event
-        for each in world.history(name)
-        if each.from_state == "ActiveHealthy" != each.to_state
-    ]
-
-
-def conditions(world, name="web"):
-    return {each.type: each.message for each in world.machine(name).conditions}
-
-
-def holders(world, name="web"):
-    """Return the gateways that forward the pool and check its service."""
-    return sorted(x.name for x in world.gateways.values() if name in x.commands and x.commands[name].forwards)
 
 
 async def outage(world, leader, gateway):
@@ -225,7 +210,7 @@ async def test_an_excluded_gateway_keeps_the_pool_while_any_shard_is_on_it():
     assert holders(world) == sorted((first, second))
 
 
-async def test_a_port_with_an_order_that_fails_only_its_own_check_takes_no_other_along(failing):  # noqa: F811
+async def test_a_port_with_an_order_that_fails_only_its_own_check_takes_no_other_along(failing):
     world, leader = await settled(site(), port(1, gateways=TWO), port(2))
     await wait(world, leader, 40)
     failing.add(("p1", "gw-a"))

@@ -3,8 +3,9 @@
 import pytest
 
 from orchestrator.status.history import format_history
-from tests.leader.test_affinity import TWO, failing, port  # noqa: F401
-from tests.leader.test_shard_placement import site, web
+from tests.leader.placement import TWO, failing, port, site, web
+
+__all__ = ["failing"]
 
 DELAY_S, STALL_S = 30, 30
 SITES = {
@@ -15,7 +16,7 @@ SITES = {
 
 
 @pytest.mark.parametrize("kind", SITES)
-async def test_a_stall_neither_shortens_nor_restarts_the_delay(kind, failing):  # noqa: F811
+async def test_a_stall_neither_shortens_nor_restarts_the_delay(kind, failing):
     pools, settings = SITES[kind]
     world, leader = await site(*pools, gateways=TWO, **settings)
     name = pools[0].name

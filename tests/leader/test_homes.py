@@ -4,34 +4,14 @@ from dataclasses import replace
 
 import pytest
 
-from fsm.records import NodeReport
-from fsm.records.lans import TELLS_LAN, LanEvidence
 from orchestrator.leader.placement import LEARNING_S
 from orchestrator.store.port import Delete
+from tests.leader.houses import houses, site, upgrade
 from tests.leader.model import KEYS, World, group, settled
+from tests.leader.placement import THREE, conditions, failing, holders, moves, port, request, wait
 from tests.leader.status import status
-from tests.leader.test_affinity import THREE, failing, port, request, wait  # noqa: F401 - a fixture
-from tests.leader.test_gateway_order import conditions, holders, moves
 
-HOUSES = {"first": ("gw-a", "gw-b"), "second": ("gw-c",)}
-
-
-def upgrade(world, name, network="192.168.1.0/24"):
-    """Give a gateway an agent that tells its LAN."""
-    world.declare("node", name, TELLS_LAN)
-    world.lan[name] = NodeReport(f"i-{name}", True, lan=LanEvidence(name, (network,)))
-
-
-def site(*gateways):
-    return group(*gateways, declared_lans=HOUSES)
-
-
-async def houses(*pools, gateways=THREE, second="192.168.1.0/24"):
-    world = World(THREE)
-    world.edges["edge-1"].autonomous = True
-    for name in THREE:
-        upgrade(world, name, second if name == "gw-c" else "192.168.1.0/24")
-    return await settled(site(*gateways), *pools, world=world)
+__all__ = ["failing"]
 
 
 async def test_a_gateway_that_joins_in_another_house_is_no_standby():

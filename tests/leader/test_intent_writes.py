@@ -9,10 +9,8 @@ from fsm.pool.effects import Write
 from fsm.records import (
     TUNNEL_KNOWN,
     AgentRecord,
-    EdgeGatewaySpec,
     EdgePoolReport,
     EdgeReport,
-    EdgeSpec,
     EgressPolicySpec,
     GatewayDrain,
     GatewayObservation,
@@ -37,32 +35,15 @@ from orchestrator.leader.intent import (
 )
 from orchestrator.manifests.loader import Intent
 from orchestrator.manifests.skipped import RETAINED_MESSAGE, Skipped
-from orchestrator.store.cache import Job, StoreCache
-from orchestrator.store.schema.keys import DRAIN_KIND, IDENTITY_KIND, Keys
+from orchestrator.store.cache import Job
+from orchestrator.store.schema.keys import IDENTITY_KIND
+from tests.leader.intent import GROUP, KINDS, MAIL, WEB, A, B, C, key, leader, put, store
 
-A, B, C = "192.0.2.0/26", "192.0.2.64/26", "192.0.2.128/26"
-WEB, MAIL = PoolSpec("web", "", (A,), "group"), PoolSpec("mail", "", (B,), "group")
-GROUP = EdgeGatewaySpec("group", (EdgeSpec("edge-1", "203.0.113.1", 64512),), ("gw-a", "gw-b"), 64513)
 STORED_GROUP = replace(GROUP, slots={"gw-a": 0, "gw-b": 1}, edge_numbers={"edge-1": 0})
 NETWORK = NetworkGatewaySpec("net", "web", "fd00:1::/48", ("10.80.0.0/16",))
 POLICY = EgressPolicySpec("ns.out", "vpc", "attachment")
-KINDS = {
-    PoolSpec: "EIPPool",
-    EdgeGatewaySpec: "EdgeGateway",
-    NetworkGatewaySpec: "NetworkGateway",
-    EgressPolicySpec: "NetworkEgressPolicy",
-    GatewayDrain: DRAIN_KIND,
-}
 ERROR = Problem("web.yaml", "EIPPool/web", "spec", "", "wrong")
 INVALID = Intent(problems=(ERROR,))
-
-
-def key(spec):
-    return KINDS[type(spec)], spec.name
-
-
-def put(spec):
-    return Write(SpecKey(*key(spec)), spec)
 
 
 def drop(spec):
@@ -81,24 +62,10 @@ def agent(role, name, **fields):
     return Write(AgentKey(role, name), AgentRecord(name, role, "instance", "1", **fields))
 
 
-def store(*content):
-    """Return the leader's cache with these specs and writes."""
-    cache = StoreCache(Keys("/bgplb/"), 3)
-    cache.apply_committed([each if isinstance(each, Write) else put(each) for each in content], 1)
-    return cache
-
-
 def manifests(*specs, **fields):
     """Return the manifests of these specs, each read from a file of its name."""
     by_type = (tuple(each for each in specs if type(each) is type_) for type_ in list(KINDS)[:4])
     return Intent(*by_type, **{"origins": {key(each): f"{each.name}.yaml" for each in specs}, **fields})
-
-
-def leader(*loads):
-    keeper = IntentReconciler()
-    for each in loads:
-        keeper.submit(each)
-    return keeper
 
 
 def conflicts(keeper, cache):

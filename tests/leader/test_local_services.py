@@ -4,14 +4,10 @@ from dataclasses import replace
 
 from fsm.health.local_traffic import MAX_ENDPOINT_BACKOFF_MS
 from fsm.records import NodePool
-from fsm.records.cluster import LocalService, PoolServices
 from orchestrator.manifests.loader import Intent
 from tests.leader.model import KEYS, MAIL, WEB, group, other, settled
+from tests.leader.placement import with_shop
 from tests.leader.status import conditions, status_verdict
-
-
-def with_shop(*gateways, mixed=False, pool=WEB):
-    return pool.with_services(PoolServices((LocalService("shops/shop", "192.0.2.10", gateways),), mixed))
 
 
 async def test_local_service_without_endpoints_is_reported_and_affects_no_other_pool():

@@ -1,18 +1,12 @@
 """The leader's notes in etcd: problems that only it knows, and departed orchestrators."""
 
-from fsm.records import AgentRecord, LeaderStatus
+from fsm.records import LeaderStatus
 from orchestrator.config.problems import Problem
 from orchestrator.leader.leader_status import ORCHESTRATOR_EXPIRY_MS
 from orchestrator.manifests.loader import Intent
 from orchestrator.store.session.election import ROLE
-from tests.leader.model import KEYS, World, settled
-
-KEY = KEYS.spec("Notes", "leader")
-
-
-def register(world: World, *names: str) -> None:
-    for name in names:
-        world.put(KEYS.agent(ROLE, name), AgentRecord(name, ROLE, f"i-{name}", "1"))
+from tests.leader.model import settled
+from tests.leader.registrations import KEY, register
 
 
 async def test_leader_status_lists_a_rejected_manifest_until_it_is_fixed() -> None:

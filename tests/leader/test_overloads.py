@@ -15,7 +15,7 @@ from orchestrator.monitor.clients.reporting import ClientReports
 from orchestrator.status import view
 from orchestrator.status.clients import overload_stories
 from tests.leader.model import KEYS
-from tests.leader.test_outages import RecordingWorld
+from tests.leader.recording_world import RecordingWorld
 
 BUSY, SCANNER, KEY = "198.51.100.1", "2001:db8:7::/64", KEYS.clients("edge", "edge-1")
 

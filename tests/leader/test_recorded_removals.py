@@ -8,8 +8,7 @@ from orchestrator.manifests.folder import read_files, read_folder
 from orchestrator.manifests.loader import Intent, ParseCache, read_intent
 from orchestrator.manifests.removals import PendingRemoval
 from orchestrator.site.shared.folders import ManifestFolder
-from tests.cli.exposing import expose
-from tests.cli.test_expose import folder
+from tests.cli.exposing import expose, folder
 from tests.leader.model import group, pool, settled
 
 __all__ = ["folder"]

@@ -13,30 +13,12 @@ from orchestrator.doctor.members import check_all_hosts
 from orchestrator.expose.progress import outcome
 from orchestrator.status.verdict import displayed_states
 from tests.leader.model import KEYS, WEB, World, group, other, settled
+from tests.leader.standbys import answer, fixes, request, service_only_on
 from tests.leader.status import CHECKED, conditions, moves, settled_on_gw_a, status
-from tests.leader.test_standby import answer
 
 
 def status_level(world):
     return status(world)["verdict"]["word"]
-
-
-def fixes(world):
-    return [finding.cure for finding in check_all_hosts(status(world), 0) if finding.word == "FAIL"]
-
-
-async def service_only_on(gateway):
-    world = World()
-    world.gateways[other(gateway)].service = "failing"
-    world, leader = await settled(group(), CHECKED, world=world)
-    await world.round(leader, ticks=8)
-    return world, leader
-
-
-async def request(world, leader, *words):
-    asked = world.submit(*words)
-    await world.round(leader, ticks=4)
-    return world.answer(asked)
 
 
 async def test_single_gateway_status_is_ok_with_a_note():

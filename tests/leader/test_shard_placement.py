@@ -9,9 +9,10 @@ from fsm.pool import balance, move_causes
 from fsm.records import StandbyAnswer
 from fsm.records.desired import HANDOVER
 from fsm.shards import pool_name
-from tests.leader.model import KEYS, WEB, World, group, settled
-from tests.leader.test_affinity import THREE, TWO, failing, port, request  # noqa: F401
-from tests.leader.test_local_services import with_shop
+from tests.leader.model import KEYS, WEB, group
+from tests.leader.placement import THREE, TWO, failing, port, request, site, web, with_shop
+
+__all__ = ["failing"]
 
 DELAY_S = 3.0
 
@@ -20,17 +21,6 @@ DELAY_S = 3.0
 def short_delays(monkeypatch):
     monkeypatch.setattr(balance, "REBALANCE_AFTER_S", DELAY_S)
     monkeypatch.setattr(move_causes, "REJOIN_AFTER_S", DELAY_S)
-
-
-def web(spread, **fields):
-    return replace(WEB, spread=spread, **fields)
-
-
-async def site(*pools, gateways=THREE, edges=("edge-1",), **fields):
-    world = World(gateways, edges)
-    for edge in world.edges.values():
-        edge.autonomous = True
-    return await settled(group(*gateways, edges=edges, **fields), *pools, world=world)
 
 
 def shards(world, pool="web"):
@@ -150,7 +140,7 @@ async def test_ports_of_a_backend_fail_over_and_return_together():
     assert load(world, "p1") == [1, 1, 1]
 
 
-async def test_ports_rejoin_shard_by_shard_after_separate_failures(failing):  # noqa: F811
+async def test_ports_rejoin_shard_by_shard_after_separate_failures(failing):
     world, leader = await site(port(1, spread=2), port(2, spread=2), gateways=TWO)
     before = owners(world, "p2")
     for gateway in before[::-1] + before[1:]:

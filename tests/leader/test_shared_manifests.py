@@ -12,7 +12,7 @@ from orchestrator.process.clock import BootClock
 from orchestrator.site.shared.history import changed
 from orchestrator.store.port import Change
 from tests.config.texts import EDGE_GATEWAY, POOL
-from tests.leader.test_intent_writes import leader, store
+from tests.leader.intent import leader, store
 
 
 async def test_nothing_is_written_or_pruned_until_the_newest_manifests_are_accepted(tmp_path: Path) -> None:

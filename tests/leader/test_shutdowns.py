@@ -8,8 +8,8 @@ from fsm.records import NodeReport, StandbyAnswer
 from orchestrator.notify.changes import Snapshot, observe
 from orchestrator.notify.events import change_event, message
 from tests.leader.model import KEYS, WEB, World, group, settled
+from tests.leader.standbys import fixes, request, service_only_on
 from tests.leader.status import CHECKED, conditions, settled_on_gw_a, status
-from tests.leader.test_redundancy import fixes, request, service_only_on
 
 
 async def switch_off(world, leader, name, *, cleanly):

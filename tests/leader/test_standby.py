@@ -2,23 +2,12 @@
 
 from dataclasses import replace
 
-from fsm.records import NodeReport, Precondition, StandbyAnswer, SyncReport
-from tests.leader.model import KEYS, MAIL, WEB, World
+from fsm.records import NodeReport, Precondition, SyncReport
+from tests.leader.model import MAIL, WEB, World
+from tests.leader.standbys import answer, key
 from tests.leader.status import settled_on_gw_a
 
 SESSION_POOL = replace(WEB, session_addresses=("10.10.0.200",))
-
-
-def key(name: str = "gw-b") -> str:
-    return KEYS.desired("node", name, "standby", "answer")
-
-
-async def answer(world, leader, name="gw-b", **fields) -> str:
-    world.lan[name] = replace(NodeReport(f"i-{name}", True, standby_query="q1"), **fields)
-    await world.round(leader, ticks=4)
-    found = world.read(key(name), StandbyAnswer)
-    assert found.query == "q1"
-    return found.missing
 
 
 async def test_leader_stores_a_standby_readiness_reply_only_while_the_gateways_query_is_open():

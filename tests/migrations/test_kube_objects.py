@@ -14,8 +14,8 @@ from orchestrator.kube.services.service import (
     read_service,
 )
 from orchestrator.kube.status.egress_status import dated_assignment
-from tests.kubernetes.test_address_keeper import OLD
-from tests.kubernetes.test_service_claims import Leader
+from tests.kubernetes.service_claims import Leader
+from tests.kubernetes.services import OLD
 
 PIN = {METALLB_ANNOTATION: "web", ADDRESSES_ANNOTATION: OLD}
 

@@ -9,11 +9,10 @@ from typing import Any
 import pytest
 import yaml
 
+from tests.monitoring.files import ALERTS, DASHBOARD, RULES
 from tests.pinned import pinned
 from tests.style.sources import REPOSITORY
 
-ALERTS, DASHBOARD = (REPOSITORY / "deploy" / "monitoring" / name for name in ("alerts.yaml", "dashboard.json"))
-RULES: dict[str, Any] = {rule["alert"]: rule for rule in yaml.safe_load(ALERTS.read_text())["groups"][0]["rules"]}
 CASES: dict[str, Any] = yaml.safe_load(Path(__file__).with_name("cases.yaml").read_text())
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 import yaml
 
-from tests.monitoring.test_alerts import ALERTS, RULES
+from tests.monitoring.files import ALERTS, RULES
 from tests.pinned import pinned
 
 pytestmark = pytest.mark.servers

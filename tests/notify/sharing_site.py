@@ -1,13 +1,15 @@
 """Servers that merge their files with secrets, and whose messages a test carries."""
 
+import pytest
 import yaml
 
 from orchestrator.site.shared import secret_files
-from tests.notify.test_sharing import new_ca
+from tests.notify.authorities import new_ca
 
 RECEIVERS, DNS = "notifications.yaml", "dns.yaml"
 FIELDS = {RECEIVERS: "receivers", DNS: "names"}
 CA_KEY = new_ca()[1]
+SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.many) for seed in range(1, 16))]
 
 
 def entry(file, name, value):

@@ -15,28 +15,18 @@ import trustme
 from orchestrator.daemons import sender_process
 from orchestrator.daemons.sender_process import run_jobs
 from orchestrator.notify import sender, services
-from orchestrator.notify.events import Event, Move, message
+from orchestrator.notify.events import message
 from orchestrator.notify.jobs import Job
 from tests.contract.store.cluster import free_ports
 from tests.notify.mail_server import SmtpReceiver
+from tests.notify.messages import EVENT, HOSTILE, mail_url
 from tests.notify.notifying_site import NotifyingSite
 from tests.notify.receivers import HttpReceiver
-
-MARKUP = "<b>x</b> <!channel> @everyone [a](http://example.net) *y*\r\nBcc: other@example.net"
-MOVE = Move("gw-a", "gw-b", "bfd down", ("web",))
-EVENT = Event(
-    "id-1", "change", "2030-01-02T03:04:05.678Z", "vps", "DEGRADED", "OK", "1 of 1", ("gw-a is dead",), (MOVE,)
-)
-HOSTILE = message(replace(EVENT, reasons=(MARKUP,), moves=()))
 
 
 async def errors(urls, content=None, timeout_s=60):
     jobs = [Job("send", name, url, content or message(EVENT)) for name, url in urls.items()]
     return {result.receiver: result.error async for result in run_jobs(jobs, timeout_s)}
-
-
-def mail_url(server, scheme="mailto", more=""):
-    return f"{scheme}://user:hunter2@example.net:{server.port}?smtp=127.0.0.1&to=me@example.net{more}"
 
 
 async def test_notification_is_delivered_to_webhook_ntfy_and_email_receivers(web):

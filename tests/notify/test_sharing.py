@@ -7,21 +7,16 @@ from datetime import UTC, datetime
 
 import pytest
 
-from orchestrator.pki.authority import CA, Authority
 from orchestrator.process.clock import BootClock
 from orchestrator.site.join import endpoint
 from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.protocol import Denied
 from orchestrator.site.shared import secret_files
 from orchestrator.site.shared.secret_files import Inbox, SecretSharing, Version
+from tests.notify.authorities import new_ca
 from tests.waiting import eventually
 
 FIRST, SECOND = (f"receivers: [{{name: hook, url: 'http://127.0.0.1/hunter{number}'}}]" for number in (1, 2))
-
-
-def new_ca():
-    authority = Authority(CA, datetime.now(UTC), 1)
-    return authority.pem.encode(), authority.key.encode()
 
 
 class Servers(AsyncExitStack):

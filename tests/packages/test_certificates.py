@@ -10,10 +10,10 @@ from orchestrator.client.errors import ExitCode
 from orchestrator.process.renewal_state import LASTING_S, RenewalState
 from tests.docs.pages import read_page
 from tests.packages.aging import AgingServers
+from tests.packages.dns_hook import HOOK, HOOK_SCRIPT
 from tests.packages.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER
 from tests.packages.quick_start import join_command
 from tests.packages.several_servers import SECOND
-from tests.packages.test_etcd_alias import HOOK, HOOK_SCRIPT
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
 FIRST = GATEWAYS[0]

@@ -6,6 +6,7 @@ from orchestrator.client.errors import ExitCode
 from orchestrator.site.backup.inventory import handling_of
 from tests.compat.releases import PREVIOUS
 from tests.docs.pages import read_page
+from tests.packages.dns_hook import HOOK, HOOK_SCRIPT
 from tests.packages.home_site import SERVER, download
 from tests.packages.upgrading import ALL_AT_ONCE, WITH_HOST_ETCD, UpgradedSite, released_packages
 
@@ -19,11 +20,6 @@ RELEASED_RESTORE = """systemctl stop etcd
 ETCDCTL_API=3 etcdctl snapshot restore /root/etcd.snapshot --name $ETCD_NAME --initial-cluster $ETCD_INITIAL_CLUSTER \
   --initial-advertise-peer-urls $ETCD_INITIAL_ADVERTISE_PEER_URLS --data-dir /var/lib/etcd/bgplb
 chown -R etcd:etcd /var/lib/etcd/bgplb"""
-HOOK = "/usr/local/libexec/bgplb-dns/mine"
-HOOK_SCRIPT = """#!/bin/sh
-touch /tmp/$2
-case $1 in list) cat /tmp/$2 ;; add) echo $4 $5 >>/tmp/$2 ;; delete) sed -i "/^$4 /d" /tmp/$2 ;; esac
-"""
 PACKAGES = "bgplb bgplb-server bgplb-orchestrator bgplb-edge"
 
 

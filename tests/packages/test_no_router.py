@@ -8,7 +8,7 @@ import pytest
 from orchestrator.config.pod import NodeFiles
 from orchestrator.daemons import pod_isolation
 from tests.host_step import HIDDEN
-from tests.lab.test_lab_docker import NESTED
+from tests.lab.container_guide import NESTED
 from tests.packages.home_site import CLIENT, SERVER, SERVICE, download, fetch_from, ip
 from tests.packages.quick_start import QuickStart
 from tests.trust.small_internet import NetworkNamespace, wire

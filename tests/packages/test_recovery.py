@@ -15,7 +15,7 @@ from orchestrator.site.recovery import sealed
 from orchestrator.site.recovery.keys import RecoveryKey
 from tests.docs.pages import read_page
 from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER, SERVICE
-from tests.packages.test_restore import SECOND, ReplaceableSite
+from tests.packages.replaceable_site import SECOND, ReplaceableSite
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timed, pytest.mark.timeout(900)]
 

@@ -8,7 +8,7 @@ import pytest
 from tests.compat.releases import PREVIOUS
 from tests.packages.upgrading import ALL_AT_ONCE, WITH_HOST_ETCD, released_packages, wait_healthy_on_any_etcd
 from tests.trust.installation import ORCHESTRATORS, Installation
-from tests.trust.test_running_page import no_packet_lost
+from tests.trust.installed_site import no_packet_lost
 from tests.wiring.box import need
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(1200)]

@@ -10,7 +10,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemons import node_agent
 from orchestrator.egress.state import EgressState, kernel_state, reverse_path_sysctl
 from orchestrator.gateway.state import Uplink
-from tests.agents.test_egress import ORDER
+from tests.agents.egress_settings import ORDER
 from tests.sim.egress_checker import EgressChecker
 from tests.sim.faults import FaultContext
 from tests.sim.hosts import GatewayHost

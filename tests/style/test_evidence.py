@@ -4,8 +4,6 @@ import os
 import re
 import shlex
 import signal
-import subprocess
-import sys
 import time
 from pathlib import Path
 
@@ -15,7 +13,7 @@ from bgplb_lab.errors import MissingPrerequisite
 
 from tests import evidence, speed, stalls
 from tests.lab import lifecycle
-from tests.style.sources import REPOSITORY
+from tests.style.inner_pytest import run_pytest
 
 FAILING = """\
 import pytest
@@ -33,15 +31,6 @@ def test_wait(number, pytestconfig):
     while not (pytestconfig.stash[evidence.RUN_FOLDER] / evidence.FAILED).exists():
         time.sleep(0.05)
 """
-
-
-def run_pytest(folder, *options):
-    """Run pytest in `folder`, with a cache of its own. Returns the output and the labelled lines that end it."""
-    environment = os.environ | {"XDG_CACHE_HOME": str(folder / "cache"), "PYTHONPATH": str(REPOSITORY)}
-    command = [sys.executable, "-m", "pytest", f"--basetemp={folder}/temporary", *options]
-    done = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True, check=False)
-    assert done.returncode in (pytest.ExitCode.TESTS_FAILED, pytest.ExitCode.INTERRUPTED), done.stdout + done.stderr
-    return done.stdout, dict(re.findall(r"^(\w+): +(.*(?:\n +.*)*)", done.stdout.rpartition("\n\n")[2], re.MULTILINE))
 
 
 @pytest.mark.parametrize("workers", ["-n0", "-n2"])

@@ -32,6 +32,13 @@ def test_only_the_migrations_name_a_release() -> None:
     assert {path.rpartition("/")[0] for path in naming} == {"orchestrator/migrations"}, sorted(naming)
 
 
+def test_no_test_file_is_imported() -> None:
+    """What several test files share belongs in a module beside them."""
+    imports_test = re.compile(r"\b(from|import) tests\.[\w.]*\btest_|\bfrom tests[\w.]* import [\w, ]*\btest_")
+    files = list((REPOSITORY / "tests").rglob("*.py"))
+    assert files and [str(path) for path in files if imports_test.search(path.read_text())] == []
+
+
 def test_tracked_files_contain_no_forbidden_words() -> None:
     files = tracked_files()
     if files is None:

@@ -4,7 +4,7 @@ import pytest
 
 from orchestrator.client.errors import ExitCode
 from tests.host_step import HIDDEN
-from tests.trust.test_init_join import ADDRESSES, NAME, PUBLIC, Host, hosts, join_line
+from tests.trust.joining_hosts import ADDRESSES, NAME, PUBLIC, Host, hosts, join_line
 
 __all__ = ["hosts"]
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(300)]

@@ -17,9 +17,9 @@ from tests.compat import releases
 from tests.docs.pages import read_page
 from tests.pinned import pinned
 from tests.trust.installation import EDGE, GATEWAYS, ORCHESTRATORS, PORT, SERVICE, Installation, blocks
+from tests.trust.installed_site import no_packet_lost
 from tests.trust.small_internet import SmallInternet
 from tests.trust.systemd_machine import SystemdMachine
-from tests.trust.test_running_page import no_packet_lost
 from tests.wiring.box import need
 
 pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(600)]

@@ -1,10 +1,9 @@
 """A site installed on systemd hosts by docs/guides/install-hosts.md behaves as that guide says."""
 
 import subprocess
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -12,34 +11,22 @@ import pytest
 from orchestrator.client.errors import ExitCode
 from tests.docs.pages import read_page
 from tests.lab import flows
-from tests.trust.installation import ARRIVED, EDGE, GATEWAYS, ORCHESTRATORS, Installation, Probes
+from tests.trust.installation import ARRIVED, EDGE, GATEWAYS, ORCHESTRATORS, Installation
+from tests.trust.installed_site import installed, no_packet_lost
 from tests.trust.small_internet import NetworkNamespace
-from tests.wiring.box import need
+
+__all__ = ["installed"]
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
 
 UNITS = {"orch-1": ["orchestrator"], EDGE: ["bird", "edge-agent"], "gw-a": ["bird", "node-agent"]}
 MAX_COMMANDS = 15
 """The limit on the guide's commands across all hosts, from the first package to the failover."""
-AFTERWARDS_S = 2.0
-"""How long packets are still counted after the status is healthy."""
 SESSION_ADDRESS, PROXIED, BACKEND, BACKEND_PORT = "10.10.0.200", "192.0.2.20", "10.10.0.21", 9000
 SERVICE_NFT = f"""table ip service {{
   chain in {{ type nat hook prerouting priority -100; ip daddr {PROXIED} dnat to {BACKEND}; }}
   chain out {{ type nat hook postrouting priority 100; ip daddr {BACKEND} masquerade; }}
 }}"""
-
-
-@pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Installation]:
-    """A site that is installed once from the guide. Each test leaves it healthy."""
-    need("nft", "sysctl")
-    made = Installation(tmp_path_factory.mktemp("installation"))
-    try:
-        made.install()
-        yield made
-    finally:
-        made.close()
 
 
 @pytest.fixture
@@ -59,18 +46,6 @@ def test_install_guide_reaches_a_verified_failover_in_at_most_fifteen_commands(i
 
 def other(gateway: str) -> str:
     return next(name for name in GATEWAYS if name != gateway)
-
-
-@contextmanager
-def no_packet_lost(installed: Installation) -> Iterator[None]:
-    probes = Probes(installed)
-    try:
-        yield
-        time.sleep(AFTERWARDS_S)
-    finally:
-        lost, sent = probes.lost()
-    assert sent > 100
-    assert lost == 0, f"{lost} of {sent} lost"
 
 
 @pytest.mark.chaos

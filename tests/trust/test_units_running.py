@@ -12,7 +12,7 @@ from bgplb_lab import configs
 
 from orchestrator.egress.state import EgressState
 from orchestrator.store.schema.records import encode
-from tests.config.test_egress import FABRIC, HEAD, LAN
+from tests.config.egress_texts import FABRIC, HEAD, LAN
 from tests.trust.systemd_machine import SystemdMachine
 from tests.wiring.box import REPOSITORY, need
 

@@ -15,12 +15,12 @@ from orchestrator.config.orchestrator import OrchestratorConfig
 from orchestrator.daemons import orchestrator
 from orchestrator.store.etcd.client import EtcdStore
 from tests.agents.fakes import RealClock
-from tests.cli.test_document import assert_conforms
+from tests.cli.documents import assert_conforms
 from tests.contract.store.cluster import EtcdCluster, running
 from tests.docs.pages import read_page
 from tests.waiting import eventually
+from tests.wiring.network import DEVICES, Network
 from tests.wiring.replicas import MANIFESTS
-from tests.wiring.test_orchestrator_with_agents import DEVICES, Network
 
 
 @pytest.fixture

@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from dataplane.model import RULE_PRIORITIES
 from tests.sim.invariants import check_foreign_untouched
 from tests.wiring.box import BGPLB, PYTHON, Box, need
+from tests.wiring.kernel_objects import add_foreign_objects, owned_objects, sysctls
 from tests.wiring.saved_state import write_saved_state
 
 pytestmark = [pytest.mark.root]
@@ -21,25 +21,6 @@ ensure_private_key(pathlib.Path(sys.argv[1]))
 sync = SyncSupervisor(pathlib.Path("/run/bgplb/sessions"), BootClock(), "1", sys.argv[1])
 asyncio.run(sync.ensure(SyncConfig("lan0", "10.10.0.11", ("192.0.2.0/24",))))
 """
-FOREIGN_NFT = """table inet theirs {
-    chain forward {
-        type filter hook forward priority 0; policy accept;
-    }
-}
-"""
-
-
-def add_foreign_objects(box: Box) -> None:
-    """Add objects that resemble bgplb's, but each lack one of its ownership markers."""
-    box.run("ip", "link", "add", "lan0", "type", "veth", "peer", "name", "lan1")
-    box.run("ip", "address", "add", "10.10.0.11/24", "dev", "lan0")
-    box.run("ip", "link", "set", "lan0", "up")
-    box.run("ip", "link", "set", "lan1", "up", "alias", "bgp-somebody")
-    box.run("ip", "route", "add", "198.51.100.0/24", "dev", "lan0", "proto", "static")
-    box.run("ip", "route", "add", "198.51.101.0/24", "dev", "lan0", "table", "10099", "proto", "static")
-    box.run("ip", "rule", "add", "from", "198.51.100.0/24", "lookup", "10077", "priority", "10077")
-    box.run("ip", "rule", "add", "from", "198.51.101.0/24", "lookup", "main", "priority", "20000", "protocol", "77")
-    box.run("nft", "-f", "-", stdin=FOREIGN_NFT)
 
 
 def foreign_objects(box: Box) -> dict[str, str]:
@@ -52,27 +33,6 @@ def foreign_objects(box: Box) -> dict[str, str]:
     for name in ("lan0", "lan1"):
         link = json.loads(box.run("ip", "-j", "link", "show", name).stdout)[0]
         found[name] = json.dumps([link["ifname"], link["mtu"], link.get("ifalias"), link["address"]])
-    return found
-
-
-def sysctls(box: Box) -> str:
-    names = ("net.ipv4.ip_forward", "net.ipv4.conf.all.rp_filter", "net.ipv4.conf.lan0.rp_filter")
-    return "".join(box.run("cat", f"/proc/sys/{name.replace('.', '/')}").stdout for name in names)
-
-
-def owned_objects(box: Box) -> dict[str, str]:
-    """The objects that bgplb owns."""
-    routes = json.loads(box.run("ip", "-j", "-d", "route", "show", "table", "all").stdout)
-    rules = json.loads(box.run("ip", "-j", "-d", "rule", "show").stdout)
-    found = {f"route {r['dst']}": "" for r in routes if r.get("protocol") == "77"}
-    found |= {
-        f"rule {r['priority']}": "" for r in rules if r.get("protocol") == "77" and r["priority"] in RULE_PRIORITIES
-    }
-    found |= {f"link {name}": "" for name in box.links() if name.startswith("bgplb-")}
-    if box.run("nft", "list", "table", "inet", "bgplb", check=False).returncode == 0:
-        found["nft"] = ""
-    if "bgplb-probe" in box.run("ip", "netns", "list").stdout:
-        found["namespace"] = ""
     return found
 
 

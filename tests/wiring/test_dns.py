@@ -9,7 +9,7 @@ import yaml
 from tests.contract.store.cluster import running
 from tests.name_server import NAME, SECRET, Knot
 from tests.waiting import until
-from tests.wiring.test_notify import Server
+from tests.wiring.notifying_server import Server
 
 EDGES = {"a": "203.0.113.1", "b": "203.0.113.2"}
 

@@ -7,7 +7,7 @@ import yaml
 
 from orchestrator.egress.state import EgressState, kernel_state
 from orchestrator.process import state_file
-from tests.config.test_egress import FABRIC, HEAD, LAN, read
+from tests.config.egress_texts import FABRIC, HEAD, LAN, read
 from tests.wiring.box import BGPLB, Box
 
 pytestmark = [pytest.mark.root]

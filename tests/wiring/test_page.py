@@ -23,7 +23,7 @@ from orchestrator.store.schema.records import encode
 from tests.agents.fakes import RealClock
 from tests.contract.store.cluster import EtcdCluster, free_ports
 from tests.leader.model import WEB, group, settled
-from tests.leader.test_shard_status import ShardedWorld
+from tests.leader.sharded_world import ShardedWorld
 from tests.wiring.box import REPOSITORY
 from tests.wiring.browser import Page, browser
 from tests.wiring.fake_agents import KEYS, FakeAgents

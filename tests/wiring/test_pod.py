@@ -6,9 +6,8 @@ import signal
 from pathlib import Path
 
 import pytest
-import trustme
 
-from fsm.records import NodePool, TunnelConfig
+from fsm.records import TunnelConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.pod import NodeFiles
 from orchestrator.daemons.pod import run_agent
@@ -18,36 +17,13 @@ from orchestrator.process.backup_state import SHELF
 from orchestrator.process.instance import InstanceError
 from orchestrator.process.state_file import save
 from orchestrator.store.known_members import KnownMembers
-from tests.agents.fakes import WEB, make_tunnel_config
-from tests.wiring.box import PYTHON, Box, Daemon, need
-from tests.wiring.saved_state import with_keys
-from tests.wiring.test_cleanup import add_foreign_objects, owned_objects, sysctls
+from tests.wiring.box import Box, Daemon
+from tests.wiring.kernel_objects import owned_objects, sysctls
+from tests.wiring.pod_node import SHARED, container, enrol, files, node, node_in
+
+__all__ = ["node"]
 
 pytestmark = [pytest.mark.root]
-
-SHARED = {"etcd": {"endpoints": ["https://127.0.0.1:1"]}, "linger_ms": 1000}
-IN_POD = """
-import pathlib, sys
-from orchestrator.cli.environment import Environment
-from orchestrator.cli.main import app
-app(["node-agent", "pod", *sys.argv[2:]], obj=Environment(etc=pathlib.Path(sys.argv[1])))
-"""
-
-
-def node_in(folder: Path) -> NodeFiles:
-    node = NodeFiles(folder / "host")
-    for each in (node.certificates, node.state, node.net_sysctls, node.network_lock.parent):
-        each.mkdir(parents=True)
-    return node
-
-
-def files(node: NodeFiles) -> set[str]:
-    return {path.name for top in ("etc", "run", "var/lib") for path in (node.root / top).rglob("*")}
-
-
-def container(box: Box, node: NodeFiles, capabilities: str, *words: str) -> Daemon:
-    limits = ("setpriv", "--no-new-privs", f"--bounding-set=-all,{capabilities}")
-    return box.start(*limits, PYTHON, "-c", IN_POD, str(box.folder), *words, f"--host={node.root}")
 
 
 def gateway(box: Box, node: NodeFiles) -> Daemon:
@@ -56,35 +32,10 @@ def gateway(box: Box, node: NodeFiles) -> Daemon:
     return container(box, node, "+net_admin,+net_raw,+sys_admin,+sys_nice", *words)
 
 
-def enrol(node: NodeFiles) -> None:
-    authority = trustme.CA()
-    issued = authority.issue_cert("gw-a")
-    issued.private_key_pem.write_to_path(node.certificates / "etcd.key")
-    (node.certificates / "etcd.key").chmod(0o600)
-    authority.cert_pem.write_to_path(node.certificates / "ca.pem")
-    issued.cert_chain_pems[0].write_to_path(node.root / "new")
-    (node.root / "new").rename(node.certificates / "etcd.pem")
-
-
 def agent_of(pod: Daemon) -> int:
     children = Path(f"/proc/{pod.process.pid}/task/{pod.process.pid}/children").read_text().split()
     (child,) = (pid for pid in children if "--config" in Path(f"/proc/{pid}/cmdline").read_text())  # it adopts daemons
     return int(child)
-
-
-@pytest.fixture
-def node(box: Box) -> NodeFiles:
-    need("wireguard-go", "setpriv")
-    made = node_in(box.folder)
-    add_foreign_objects(box)
-    box.run("ip", "route", "replace", "198.51.100.0/24", "via", "10.10.0.1")  # stands for the default route
-    box.run("mount", "--bind", "/proc/sys/net", str(made.net_sysctls))
-    box.run("mount", "--bind", "-o", "ro", "/proc/sys", "/proc/sys")
-    save(
-        made.state / "node.json",
-        NodeState(with_keys(make_tunnel_config("node", "gw-a", WEB)), {"web": NodePool(WEB, False, 3)}),
-    )
-    return made
 
 
 def test_gateway_pod_starts_and_purge_restores_the_host(box: Box, node: NodeFiles) -> None:

@@ -11,7 +11,7 @@ from orchestrator.daemons.pod_cleanup import purge
 from orchestrator.daemons.pod_prepare import prepare
 from orchestrator.process.instance import InstanceError
 from tests.wiring.box import Box
-from tests.wiring.test_pod import container, files, node_in
+from tests.wiring.pod_node import container, files, node_in
 
 
 def issue(folder: Path, user: str = "bgplb-node-gw-a") -> dict[str, bytes]:

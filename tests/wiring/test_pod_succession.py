@@ -19,7 +19,7 @@ from orchestrator.process.state_file import save
 from tests.agents.fakes import WEB, make_tunnel_config
 from tests.pinned import pinned
 from tests.wiring.box import BGPLB, PYTHON, Box, Daemon, need
-from tests.wiring.test_pod import IN_POD, SHARED, enrol, node_in
+from tests.wiring.pod_node import IN_POD, SHARED, enrol, node_in
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 

@@ -10,7 +10,7 @@ from bgplb_lab.control import wait_for
 from orchestrator.process.admin_client import query_admin
 from orchestrator.status.verdict import verdict
 from tests.contract.store.cluster import running
-from tests.wiring.test_notify import Server
+from tests.wiring.notifying_server import Server
 
 STALL_S = 2
 

@@ -18,6 +18,7 @@ from orchestrator.config.sections import Etcd
 from orchestrator.process.clock import BootClock
 from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.schema.keys import Keys
 from orchestrator.store.stubs import etcd_pb2 as pb
 from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 from tests.contract.store.cluster import EtcdCluster
@@ -32,6 +33,12 @@ PRINCIPAL_FLAGS = ("--orchestrator", "orch-1", "--orchestrator", "orch-2", "--ed
           "--node", "gw-a", "--node", "gw-b", "--node", "worker-1.example.com", "--operator", "alice")  # fmt: skip
 USERS = ("root", "bgplb-orchestrator-orch-1", "bgplb-orchestrator-orch-2", "bgplb-edge-edge-1", "bgplb-edge-edge-2",
          "bgplb-node-gw-a", "bgplb-node-gw-b", "bgplb-node-worker-1.example.com", "bgplb-operator-alice")  # fmt: skip
+KEYS = Keys()
+ORCHESTRATOR, OTHER_ORCHESTRATOR, OPERATOR = (
+    "bgplb-orchestrator-orch-1",
+    "bgplb-orchestrator-orch-2",
+    "bgplb-operator-alice",
+)
 
 
 @dataclass

@@ -1,7 +1,6 @@
 """What the server gives a Kubernetes cluster and what it withholds, with the real join endpoint and a real etcd."""
 
 import asyncio
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -23,21 +22,12 @@ from orchestrator.site.server import SITE_FILE
 from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Refused, StoreError
+from tests.contract.auth.cluster_site import is_refused, new_token, site
 from tests.contract.auth.joinable_site import JoinableSite
 from tests.contract.auth.server import PUBLIC, helm_values
 from tests.contract.auth.server import server as server
-from tests.contract.store.cluster import EtcdCluster
 
-
-@pytest.fixture
-async def site(server: tuple[Path, EtcdCluster]) -> AsyncIterator[JoinableSite]:
-    async with JoinableSite(*server) as made:
-        await made.run("cluster remove")
-        yield made
-
-
-async def new_token(site: JoinableSite, days: float = 0) -> Token:
-    return Token.parse(helm_values(await site.run("token create", days=days))["token"])
+__all__ = ["site"]
 
 
 class Cluster:
@@ -64,14 +54,6 @@ async def cluster(site: JoinableSite) -> Cluster:
     made = Cluster(site)
     await made.ask(await new_token(site))
     return made
-
-
-async def is_refused(store: EtcdStore, key: str) -> bool:
-    try:
-        await store.delete(key)
-    except Refused:
-        return True
-    return False
 
 
 async def test_server_for_kubernetes_runs_no_orchestrator_and_refuses_expose_and_gateway_joins(

@@ -11,10 +11,10 @@ from orchestrator.site import install
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.join.protocol import Denied, JoinRequest, Token
 from orchestrator.store.port import Refused
-from tests.contract.auth import test_join
 from tests.contract.auth.joinable_site import JoinableSite
+from tests.contract.auth.joining import server_files, site
 
-server_files, site = test_join.server_files, test_join.site
+__all__ = ["server_files", "site"]
 
 
 async def compute_token(server: JoinableSite) -> Token:

@@ -18,9 +18,10 @@ from orchestrator.site.etcd import ca_reload
 from orchestrator.site.host_bundle import File
 from orchestrator.site.join.access import KEYS
 from tests.contract.auth.joinable_site import HOST, JoinableSite
-from tests.contract.auth.test_join import server_files as server_files
-from tests.contract.auth.test_join import site as site
+from tests.contract.auth.joining import server_files, site
 from tests.pinned import unavailable
+
+__all__ = ["server_files", "site"]
 
 FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)
 RENEW = """

@@ -3,10 +3,8 @@
 import asyncio
 import json
 import os
-import pwd
 import socket
 import ssl
-from collections.abc import AsyncIterator, Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -20,8 +18,6 @@ from orchestrator.client.errors import ExitCode
 from orchestrator.pki.authority import Authority
 from orchestrator.pki.keys import build_csr, expiry_of, new_key, node_csr
 from orchestrator.site import install
-from orchestrator.site.description import ControlHost, Join
-from orchestrator.site.etcd.settings import CRL_FILE
 from orchestrator.site.generate import read
 from orchestrator.site.host_bundle import File
 from orchestrator.site.join import endpoint
@@ -37,47 +33,13 @@ from orchestrator.site.join.protocol import (
     read_csr,
 )
 from orchestrator.site.join.registry import Registry
-from orchestrator.site.server import GROUP_FILE, SITE_FILE, group_text, read_server, site_text
+from orchestrator.site.server import SITE_FILE
 from orchestrator.site.setup.apply import generate
 from orchestrator.store.port import Refused
-from tests.contract.auth.joinable_site import HOST, JoinableSite, invoke, revocation_files
-from tests.contract.store.cluster import EtcdCluster, need_etcd
+from tests.contract.auth.joinable_site import HOST, JoinableSite
+from tests.contract.auth.joining import server_files, site
 
-
-@pytest.fixture(scope="module")
-def server_files(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, EtcdCluster]]:
-    need_etcd()
-    etc = tmp_path_factory.mktemp("server")
-    pki, file = etc / "site/pki", etc / SITE_FILE
-    for folder in ("site", "manifests", "join"):
-        (etc / folder).mkdir()
-    file.write_text(site_text(ControlHost(name="server", address=HOST), Join(host="server")))
-    (etc / GROUP_FILE).write_text(group_text(read_server(etc)).replace(HOST, "203.0.113.10"))
-    flags = f"--cert-file={pki}/etcd-server.pem --key-file={pki}/etcd-server.key --trusted-ca-file={pki}/ca.pem"
-    cluster = EtcdCluster(
-        1, (*flags.split(), "--client-cert-auth=true", f"--client-crl-file={etc}/{CRL_FILE}"), scheme="https"
-    )
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("orchestrator.site.etcd.settings.CLIENT_PORT", int(cluster.endpoints[0].rpartition(":")[2]))
-        patch.setattr("orchestrator.site.preflight.check_programs", lambda: pytest.fail("it would change this host"))
-        patch.setattr(install, "_user", lambda name: pwd.getpwuid(os.getuid())[2:4])
-        generate(reporting(Environment()), read(file), file)
-        copies = {name: File((pki / name).read_text()) for name in ("ca.pem", "etcd-server.pem")} | revocation_files(
-            etc
-        )
-        install.apply_change(etc, install.plan_change(etc, "server", copies))
-        try:
-            cluster.start_all()
-            assert invoke(etc, f"etcd bootstrap-auth --node manual --enable --config {etc}/site/etcd-root.yaml")[0] == 0
-            yield etc, cluster
-        finally:
-            cluster.close()
-
-
-@pytest.fixture
-async def site(server_files: tuple[Path, EtcdCluster]) -> AsyncIterator[JoinableSite]:
-    async with JoinableSite(*server_files) as made:
-        yield made
+__all__ = ["server_files", "site"]
 
 
 async def test_joined_gateway_gets_only_its_own_etcd_permissions_and_the_server_stores_no_secret(

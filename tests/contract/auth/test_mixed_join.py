@@ -21,11 +21,10 @@ from orchestrator.site.join.membership import Membership
 from orchestrator.site.join.protocol import Denied
 from orchestrator.site.servers.roster import Entry, Roster, StoredRoster
 from tests.compat import releases
-from tests.contract.auth import test_join
 from tests.contract.auth.joinable_site import HOST
-from tests.contract.auth.test_server_join import request, server_token
+from tests.contract.auth.joining import request, server_files, server_token, site
 
-server_files, site = test_join.server_files, test_join.site
+__all__ = ["server_files", "site"]
 pytestmark = pytest.mark.root
 
 OUTDATED = "0.6.0"

@@ -2,7 +2,6 @@
 
 import asyncio
 import secrets
-from collections.abc import AsyncIterator
 from contextlib import suppress
 from pathlib import Path
 
@@ -12,40 +11,17 @@ from orchestrator.process.clock import BootClock
 from orchestrator.store.connect import read_credentials
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import StoreError
-from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE
 from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd, section_of
+from tests.contract.auth.renewing import KEYS, LIMIT_S, USER, store, wait_until_writable, works
 from tests.contract.store.cluster import need_etcd
-from tests.waiting import eventually
 
-KEYS = Keys()
-USER = "bgplb-orchestrator-orch-1"
+__all__ = ["store"]
+
 BCRYPT_COST = 13
 """Each step up doubles the work; etcd's own choice is 10."""
-LIMIT_S = 40.0
 ATTEMPT_S = 0.2
 """The timeout of one attempt, which is shorter than such a hash takes on any host."""
-
-
-@pytest.fixture
-async def store(etcd_without_auth: SecuredEtcd) -> AsyncIterator[EtcdStore]:
-    """A store client for orch-1, with access control enabled."""
-    etcd_without_auth.bootstrap(*PRINCIPAL_FLAGS, "--enable")
-    made = etcd_without_auth.store(USER)
-    yield made
-    await made.close()
-
-
-async def works(store: EtcdStore) -> bool:
-    """Whether a write gets through."""
-    with suppress(StoreError):
-        await store.put(KEYS.leader, b"{}")
-        return True
-    return False
-
-
-async def wait_until_writable(store: EtcdStore) -> None:
-    await eventually(lambda: works(store), within_s=LIMIT_S, interval_s=0.2)
 
 
 def new_password(guarded: SecuredEtcd) -> None:

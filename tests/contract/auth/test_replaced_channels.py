@@ -12,7 +12,7 @@ from orchestrator.store.connect import open_store
 from orchestrator.store.stubs import etcd_pb2 as pb
 from tests.contract.auth.conftest import guarded
 from tests.contract.auth.guarded import section_of
-from tests.contract.auth.test_renewal import LIMIT_S, USER, wait_until_writable, works
+from tests.contract.auth.renewing import LIMIT_S, USER, wait_until_writable, works
 
 
 @pytest.fixture(scope="module")

@@ -8,18 +8,11 @@ import pytest
 from orchestrator.store.etcd.advisories import open_advisories
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import CreatedAt, Delete, LeaseLost, Put, Refused
-from orchestrator.store.schema.keys import Keys
 from orchestrator.store.stubs import etcd_pb2 as pb
 from tests.contract.auth.conftest import Client
-from tests.contract.auth.guarded import SecuredEtcd
+from tests.contract.auth.guarded import KEYS, OPERATOR, ORCHESTRATOR, OTHER_ORCHESTRATOR, SecuredEtcd
 
-KEYS = Keys()
 EDGE, NODE = "bgplb-edge-edge-1", "bgplb-node-gw-a"
-ORCHESTRATOR, OTHER_ORCHESTRATOR, OPERATOR = (
-    "bgplb-orchestrator-orch-1",
-    "bgplb-orchestrator-orch-2",
-    "bgplb-operator-alice",
-)
 EMPTY_RANGE_END = b"\x12\x00"
 """Field 2 of a `RangeRequest`, with a length of zero."""
 

@@ -3,7 +3,6 @@
 import asyncio
 import socket
 from contextlib import aclosing
-from datetime import timedelta
 from itertools import count
 from unittest.mock import AsyncMock, Mock
 
@@ -12,19 +11,17 @@ from msgspec.structs import replace
 
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import ExitCode
-from orchestrator.pki.keys import build_csr, new_key
 from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd.users import root_access
-from orchestrator.site.join.protocol import SERVER, Denied, JoinRequest, Unreachable
+from orchestrator.site.join.protocol import Denied, Unreachable
 from orchestrator.site.servers import joining
 from orchestrator.site.servers.roster import KEY, Entry, Roster, StoredRoster
-from orchestrator.site.setup.tokens import create_token
 from orchestrator.store.port import Refused
-from tests.contract.auth import test_join
 from tests.contract.auth.joinable_site import HOST
+from tests.contract.auth.joining import request, server_files, server_token, site
 from tests.contract.store.cluster import free_ports
 
-server_files, site = test_join.server_files, test_join.site
+__all__ = ["server_files", "site"]
 
 
 @pytest.fixture(autouse=True)
@@ -32,15 +29,6 @@ async def store(site):
     async with aclosing(root_access(Environment(etc=site.etc)).store()) as made:
         await made.txn((), [StoredRoster(made, site.key).put(Roster([Entry("first", "192.0.2.1", "192.0.2.1")]))])
         yield made
-
-
-def server_token(site, hours=1):
-    return create_token(Environment(etc=site.etc), timedelta(hours=hours), 1, "", for_servers=True)
-
-
-def request(token, name="new", address="192.0.2.9"):
-    csr = build_csr(SERVER, new_key()).decode()
-    return JoinRequest(csr, token.id, token.secret, server={"name": name, "address": address})
 
 
 async def test_only_the_host_that_redeemed_a_server_token_gets_the_ca_key(site, store):

@@ -36,9 +36,11 @@ from orchestrator.site.shared.transaction import read_ca_key
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Indeterminate, Put, Store
 from tests.contract.auth.joinable_site import invoke
-from tests.contract.auth.test_join import server_files  # noqa: F401 - a fixture
+from tests.contract.auth.joining import server_files
 from tests.contract.store.cluster import EtcdCluster, running
 from tests.waiting import eventually
+
+__all__ = ["server_files"]
 
 SECRET = "apiVersion: v1\nkind: Secret\nmetadata: {name: db}\nstringData: {password: hunter2}\n"
 
@@ -113,7 +115,7 @@ Servers = tuple[Server, Server, Server]
 
 
 @pytest.fixture
-def servers(server_files: tuple[Path, EtcdCluster], tmp_path: Path) -> Servers:  # noqa: F811
+def servers(server_files: tuple[Path, EtcdCluster], tmp_path: Path) -> Servers:
     a, b, c = (Server(shutil.copytree(server_files[0], tmp_path / name)) for name in "abc")
     a.set_value(None)
     a.edit("web", 1)
@@ -173,7 +175,7 @@ def test_concurrent_commands_get_different_addresses_and_one_pool_for_a_port(ser
 
     script = (
         f"import orchestrator.site.etcd.settings as s; s.CLIENT_PORT = {CLIENT_PORT}\n"
-        "import sys, pathlib; from tests.contract.auth.test_join import invoke\n"
+        "import sys, pathlib; from tests.contract.auth.joinable_site import invoke\n"
         "print(flush=True)\n"
         "for line in sys.stdin: print(invoke(pathlib.Path(sys.argv[1]), line)[0])"
     )

@@ -20,7 +20,7 @@ from orchestrator.store.port import Refused
 from tests.cli.fakes import KEYS, InstantClock
 from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd
 from tests.contract.store.cluster import need_etcd
-from tests.contract.store.test_compaction import MIN_REVISIONS, Site
+from tests.contract.store.compacting_site import MIN_REVISIONS, Site
 from tests.pinned import ETCD_TIERS, etcd_program
 from tests.waiting import eventually
 

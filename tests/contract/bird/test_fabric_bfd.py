@@ -21,8 +21,8 @@ from orchestrator.config.egress import Egress
 from orchestrator.egress.fabric_bfd import GRACE_S, FabricBfd
 from orchestrator.egress.state import EgressState, kernel_state
 from orchestrator.gateway.state import Uplink
+from tests.contract.bird.fabric import HOSTS, ROUTER, FabricNetwork
 from tests.contract.bird.pair import START_S, missing
-from tests.contract.bird.test_fabric import HOSTS, ROUTER, FabricNetwork
 from tests.pinned import unavailable
 
 pytestmark = [pytest.mark.root, pytest.mark.system]

@@ -2,7 +2,6 @@
 
 from dataclasses import replace
 from ipaddress import ip_network
-from types import SimpleNamespace
 
 import pytest
 
@@ -12,29 +11,12 @@ from dataplane.nft.rules import ruleset_of
 from fsm.records.address_lists import ListRef
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
-from tests.contract.kernel.router import ACK, FIN, SYN, Router, packet, tcp, udp
+from tests.contract.kernel.listed_edge import ADDRESSES, at, edge
+from tests.contract.kernel.router import ACK, FIN, SYN, packet, tcp, udp
+
+__all__ = ["at", "edge"]
 
 pytestmark = pytest.mark.root
-ADDRESSES = {
-    "public": ("192.0.2.1", "2001:db8::1"),
-    "second": ("192.0.2.2", "2001:db8::2"),
-    "pool": ("10.79.0.1", "fd79::1"),
-    "other_pool": ("10.79.0.2", "fd79::2"),
-    "peer": ("10.77.0.2", "fd77::2"),
-    "friend": ("198.51.100.9", "2001:db8:a::9"),
-    "stranger": ("203.0.113.9", "2001:db8:b::9"),
-}
-
-
-@pytest.fixture(params=[4, 6])
-def at(request):
-    return SimpleNamespace(version=request.param, **{name: x[request.param == 6] for name, x in ADDRESSES.items()})
-
-
-@pytest.fixture
-def edge(at):
-    with Router(at.version, {"t0": [at.pool, at.other_pool], "wan": ["default"]}, [at.public, at.second]) as router:
-        yield router
 
 
 def restricted(at, protocol, client):

@@ -21,9 +21,8 @@ from orchestrator.gateway.edge_filters import EdgeFilters, SavedFilters
 from orchestrator.process import state_file
 from orchestrator.store.port import Change
 from orchestrator.store.schema.records import encode
+from tests.contract.kernel.listed_edge import BOGONS, FRIENDS, at, refs
 from tests.contract.kernel.router import ACK, Router, tcp, udp
-from tests.contract.kernel.test_allow_list_packets import at
-from tests.contract.kernel.test_long_lists import BOGONS, FRIENDS, refs
 
 __all__ = ["at"]
 pytestmark = pytest.mark.root

@@ -12,7 +12,7 @@ from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.edge.tunnels import RESET_AFTER_S, Tunnels
 from tests.agents.fakes import make_tunnel_config
 from tests.contract.kernel.conftest import ip, socket_in
-from tests.contract.kernel.test_wireguard import POOL, subject
+from tests.contract.kernel.wireguard_devices import POOL, subject
 from tests.wireguard_handshake import is_answered
 
 __all__ = ["subject"]

@@ -13,7 +13,8 @@ from dataplane.host.ipvs import untracked_addresses
 from dataplane.host.namespace import in_namespace
 from dataplane.host.sysctl import IPVS_REROUTE
 from dataplane.model import KernelState
-from tests.contract.kernel.conftest import converge, inside, ip
+from tests.contract.kernel.conftest import converge, ip
+from tests.contract.kernel.ipvs_gateways import ipvsadm
 from tests.contract.kernel.tunnel_path import FROM_TO, TunnelPath, wait_for_handshake
 from tests.contract.kernel.tunnel_path import path as path
 
@@ -62,13 +63,6 @@ class UdpClient:
             return set()
         assert source[:2] == (self.service, PORT)
         return {data}
-
-
-def ipvsadm(namespace: str, *arguments: str) -> None:
-    done = inside(namespace, "ipvsadm", *arguments)
-    if "Can't initialize ipvs" in done.stderr:
-        pytest.skip("needs a kernel with IPVS (CONFIG_IP_VS)")
-    assert done.returncode == 0, done.stderr
 
 
 @asynccontextmanager

@@ -24,7 +24,7 @@ from tests.agents.edge_world import EdgeWorld
 from tests.agents.fakes import make_tunnel_config
 from tests.contract.kernel.conftest import shell
 from tests.contract.kernel.router import Router, udp
-from tests.contract.kernel.test_edge_translation import TCP, UDP, host, passes, seen_as, site
+from tests.contract.kernel.translating_edge import TCP, UDP, host, passes, seen_as, site
 
 __all__ = ["site"]
 SINK = 10077

@@ -5,8 +5,7 @@ gateway -- router (two outer addresses) -- edge
 
 import asyncio
 import socket
-import threading
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
@@ -15,11 +14,8 @@ from typing import Any
 
 import pytest
 
-from dataplane.host.namespace import in_namespace
-from dataplane.netlink.netlink import Netlink
 from dataplane.wireguard import line_probes
-from dataplane.wireguard.kernel import KernelWireGuard, kernel_has_wireguard
-from dataplane.wireguard.keys import ensure_private_key
+from dataplane.wireguard.kernel import KernelWireGuard
 from dataplane.wireguard.line_probes import LineProbe
 from dataplane.wireguard.port import PeerUpdate
 from dataplane.wireguard.relay import messages
@@ -28,7 +24,8 @@ from fsm.health.lines import FLOWS, address_of
 from orchestrator.agent.tunnel_ends import probe_source
 from orchestrator.gateway.lines import LineChanges
 from tests.agents.fakes import make_tunnel_config
-from tests.contract.kernel.conftest import inside, ip, need, socket_in, unique
+from tests.contract.kernel.conftest import inside, need
+from tests.contract.kernel.tunnel_hosts import Host, configure, nft
 from tests.waiting import eventually
 
 TUNNEL = make_tunnel_config("edge", "edge-1").tunnels[0]
@@ -41,58 +38,6 @@ STATEFUL = """table inet host {
   chain in { type filter hook input priority 0; policy drop; ct state established,related accept; iif lo accept;
     iifname "wg*" accept; meta l4proto icmpv6 accept; udp dport PORT accept; }
 }""".replace("PORT", str(TUNNEL.port))
-
-
-class Host:
-    """A namespace with an event loop of its own, in which all sockets are opened there."""
-
-    def __init__(self, namespace: str, stack: AsyncExitStack) -> None:
-        self.namespace, self.device, self.loop = namespace, unique("wg"), asyncio.new_event_loop()
-        thread = threading.Thread(target=self._serve)
-        thread.start()
-        stack.callback(self.loop.close)
-        stack.callback(thread.join)
-        stack.callback(self.loop.call_soon_threadsafe, self.loop.stop)
-
-    def _serve(self) -> None:
-        with in_namespace(self.namespace):
-            self.loop.run_forever()
-
-    async def run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        return await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(work, self.loop))
-
-    async def start_wireguard(self, backend: Any, key_file: Path, port: int | None, stack: AsyncExitStack) -> None:
-        netlink = Netlink(self.namespace)
-        stack.push_async_callback(lambda: self.run(netlink.close()))
-        if backend is UserspaceWireGuard:
-            need("wireguard-go")
-        elif not await self.run(kernel_has_wireguard(netlink, self.device)):
-            pytest.skip("needs a kernel with WireGuard (CONFIG_WIREGUARD)")
-        self.wireguard, self._key_file = backend(netlink, self.namespace), key_file
-        self.key = ensure_private_key(key_file).public
-        stack.push_async_callback(lambda: self.run(self.wireguard.close()))
-        await self.run(self.change_port(self.device, port))
-
-    async def change_port(self, device: str, port: int | None) -> None:
-        await self.wireguard.ensure_device(device, self._key_file, port, 1280, "bgplb:test")
-
-    async def state(self) -> Any:
-        return await self.run(self.wireguard.read(self.device))
-
-    def udp(self, address: str, stack: AsyncExitStack) -> socket.socket:
-        sock = stack.enter_context(socket_in(self.namespace, socket.AF_INET, socket.SOCK_DGRAM))
-        sock.bind((address, 9000))
-        sock.setblocking(False)
-        return sock
-
-
-def configure(namespace: str, *commands: str) -> None:
-    for command in commands:
-        ip("-n", namespace, *command.split())
-
-
-def nft(namespace: str, script: str) -> None:
-    assert (done := inside(namespace, "nft", script)).returncode == 0, done.stderr
 
 
 class TwoLineRouter:

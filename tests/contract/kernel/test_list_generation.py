@@ -14,8 +14,8 @@ from fsm.numbers import DeviceGroup
 from fsm.records.forwarding import PortMapping
 from orchestrator.agent.problems import Problems
 from orchestrator.edge.address_lists import ListGeneration
+from tests.contract.kernel.listed_edge import at, edge
 from tests.contract.kernel.router import tcp, udp
-from tests.contract.kernel.test_allow_list_packets import at, edge
 
 __all__ = ["at", "edge"]
 pytestmark = pytest.mark.root

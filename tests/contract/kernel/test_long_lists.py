@@ -14,7 +14,7 @@ from dataplane.nft.list_table import TABLE, ListTable
 from fsm.fence import AcceptedCommand, FenceState
 from fsm.keys import DesiredKey
 from fsm.records import EdgePool
-from fsm.records.address_lists import ListRef, Ranges
+from fsm.records.address_lists import Ranges
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 from orchestrator.agent.controller import DesiredState
@@ -25,17 +25,11 @@ from orchestrator.edge.state import EdgeState
 from orchestrator.manifests.list_files import parse_ranges
 from orchestrator.store.port import Change
 from orchestrator.store.schema.records import encode
+from tests.contract.kernel.listed_edge import BOGONS, FRIENDS, at, edge, refs
 from tests.contract.kernel.router import ACK, tcp, udp
-from tests.contract.kernel.test_allow_list_packets import ADDRESSES, at, edge
 
 __all__ = ["at", "edge"]
 pytestmark = pytest.mark.root
-FRIENDS = parse_ranges(",".join(ADDRESSES["friend"] + ADDRESSES["second"]))
-BOGONS = parse_ranges(",".join(ADDRESSES["stranger"] + ADDRESSES["public"]) + ",0.0.0.0/4,224.0.0.0/3,::/8,fc00::/6")
-
-
-def refs(*lists):
-    return tuple(ListRef("name", each.digest, each.count(4)) for each in lists)
 
 
 class Agent:

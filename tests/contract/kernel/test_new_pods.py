@@ -10,8 +10,8 @@ from orchestrator.agent.worker import WorkerPods
 from orchestrator.kube.services.new_pods import node_pods
 from orchestrator.kube.services.service import Served
 from tests.contract.kernel.conftest import inside, ip, need
-from tests.contract.kernel.test_pod_outbound import PodOnNode, received
-from tests.kubernetes.test_outbound_services import pod, service
+from tests.contract.kernel.pod_on_node import PodOnNode, received
+from tests.kubernetes.outbound_objects import pod, service
 
 WEB = {"app": "web"}
 

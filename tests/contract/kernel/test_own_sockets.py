@@ -16,8 +16,8 @@ from orchestrator.edge.usage import NatRules, Networks, read_usage
 from orchestrator.expose import server
 from orchestrator.site import local_network
 from tests.cli.fakes import InstantClock
+from tests.contract.kernel.listed_edge import at
 from tests.contract.kernel.router import Router, tcp, udp
-from tests.contract.kernel.test_allow_list_packets import at
 
 __all__ = ["at"]
 

@@ -9,16 +9,16 @@ import pytest
 
 from dataplane.host.namespace import in_namespace
 from dataplane.host.sockets import PortReservations
-from dataplane.kernel import LinuxKernel
-from dataplane.model import TABLE_MAIN, UNMATCHABLE_PORT, KernelState
+from dataplane.model import UNMATCHABLE_PORT
 from dataplane.nft.forwarding import forward_rules, mapping_rules
 from dataplane.nft.table import Nft
 from dataplane.probe.service import path_error
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.edge.reset_guard import ResetGuard
 from orchestrator.gateway.forwards import nat_ports, reset_guard_rules
-from tests.contract.kernel.conftest import converge, inside, ip
-from tests.contract.kernel.test_published_ports import DockerGateway
+from tests.contract.kernel.conftest import inside, ip
+from tests.contract.kernel.docker_gateway import DockerGateway
+from tests.contract.kernel.reset_guard import install
 
 EDGE = {4: "192.0.2.1", 6: "2001:db8::1"}
 CLIENT = {4: "192.0.2.2", 6: "2001:db8::2"}
@@ -49,15 +49,6 @@ def connect(namespace, address, port, timeout_s=3.0):
 def listen(namespace, version, port):
     with in_namespace(namespace):
         return socket.create_server(("", port), family=socket.AF_INET if version == 4 else socket.AF_INET6)
-
-
-async def install(edge, rules):
-    kernel = LinuxKernel.of(edge)
-    try:
-        await converge(kernel, KernelState(rules=rules), [TABLE_MAIN])
-        assert await converge(kernel, KernelState(rules=rules), [TABLE_MAIN]) == (), "the rules read back as written"
-    finally:
-        await kernel.close()
 
 
 @pytest.mark.parametrize("version", [4, 6])

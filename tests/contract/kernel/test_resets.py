@@ -29,7 +29,7 @@ from orchestrator.edge.reset_guard import ResetGuard
 from orchestrator.gateway.forwards import reset_guard_rules
 from orchestrator.gateway.resets import dead_end_test
 from tests.contract.kernel.conftest import need, shell, socket_in
-from tests.contract.kernel.test_reset_guard import install
+from tests.contract.kernel.reset_guard import install
 
 pytestmark = pytest.mark.root
 FORMS = {4: "10.{}.0.{}", 6: "fd00:{}::{}"}

@@ -17,8 +17,8 @@ from dataplane.firewall.openings import Opening
 from orchestrator.process.clock import BootClock
 from orchestrator.site import firewall_service
 from tests.contract.kernel.conftest import inside
+from tests.contract.kernel.docker_gateway import DOCKER
 from tests.contract.kernel.forward_path import SERVICES, forward_path
-from tests.contract.kernel.test_ufw import DOCKER
 from tests.pinned import unavailable
 from tests.waiting import eventually
 

@@ -19,7 +19,7 @@ from orchestrator.edge.state import steering_route
 from orchestrator.monitor.path.layout import edge_layout
 from tests.contract.kernel.conftest import converge
 from tests.contract.kernel.forward_path import POOLS
-from tests.contract.kernel.test_spread_neighbours import CLIENTS, CONFIG, TUNNELS, site
+from tests.contract.kernel.spreading_edge import CLIENTS, CONFIG, TUNNELS, site
 
 __all__ = ["site"]
 pytestmark = [pytest.mark.root, pytest.mark.system]

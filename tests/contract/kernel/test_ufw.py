@@ -15,16 +15,12 @@ from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.monitor.path.layout import Port
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.setup.firewall_rules import check_firewall
+from tests.contract.kernel.docker_gateway import DOCKER
 from tests.contract.kernel.forward_path import SERVICES, forward_path
 from tests.pinned import unavailable
 from tests.waiting import eventually
 
 pytestmark = pytest.mark.root
-DOCKER = """ip link add docker0 type bridge; iptables -P FORWARD DROP; iptables -N DOCKER; iptables -N DOCKER-USER
-    iptables -A DOCKER-USER -j RETURN; iptables -A FORWARD -j DOCKER-USER
-    iptables -A FORWARD -o docker0 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
-    iptables -A FORWARD -o docker0 -j DOCKER; iptables -A FORWARD -i docker0 ! -o docker0 -j ACCEPT
-    iptables -A DOCKER -d 172.17.0.2 ! -i docker0 -o docker0 -p tcp --dport 80 -m comment --comment web -j ACCEPT"""
 
 
 @pytest.fixture(autouse=True)

@@ -3,85 +3,29 @@
 import asyncio
 import os
 import signal
-import socket
-from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
 
 from dataplane.diff import diff
 from dataplane.errors import Conflict, KernelRefused, KernelTimeout, KeyFileError
-from dataplane.host.programs import Program, start_detached
+from dataplane.host.programs import start_detached
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState, Link
-from dataplane.wireguard.kernel import KernelWireGuard, kernel_has_wireguard
 from dataplane.wireguard.keys import ensure_private_key, parking_key
-from dataplane.wireguard.port import ANY_PORT, PeerUpdate, WireGuard
+from dataplane.wireguard.port import ANY_PORT, PeerUpdate
 from dataplane.wireguard.userspace import SOCKET_DIR, UserspaceWireGuard
 from fsm.numbers import DeviceGroup
-from tests.contract.kernel.conftest import ip, need, socket_in, unique
-from tests.contract.kernel.fakes import FakeKernel, FakeWireGuard
+from tests.contract.kernel.conftest import ip, need, unique
+from tests.contract.kernel.fakes import FakeKernel
+from tests.contract.kernel.wireguard_devices import ALIAS, POOL, TAKEN_PORT, Subject, device, subject
 from tests.freezing import freeze
 from tests.waiting import eventually
 
-ALIAS = "bgplb:gw-a"
-POOL = "192.0.2.0/26"
+__all__ = ["device", "subject"]
+
 TUNNEL = "10.77.0.1/32"
-TAKEN_PORT = 51999
-
-
-@dataclass
-class Subject:
-    """A WireGuard implementation and the kernel its interfaces are in."""
-
-    wireguard: WireGuard
-    kernel: LinuxKernel | FakeKernel
-    again: Callable[[], WireGuard]
-    namespace: str | None
-    device: str
-
-
-@pytest.fixture(params=["fake", "userspace", "kernel"])
-async def subject(request: pytest.FixtureRequest) -> AsyncIterator[Subject]:
-    if request.param == "fake":
-        fake_kernel = FakeKernel()
-        fake = FakeWireGuard(fake_kernel, [TAKEN_PORT])
-        yield Subject(fake, fake_kernel, lambda: fake, None, "bgplb-g0")
-        return
-    programs: tuple[Program, ...] = ("ip", "nft", "wireguard-go") if request.param == "userspace" else ("ip", "nft")
-    need(*programs)
-    namespace = request.getfixturevalue("namespace")
-    kernel = LinuxKernel.of(namespace)
-    device = unique("wg")
-    made: list[WireGuard] = []
-
-    def again() -> WireGuard:
-        if request.param == "userspace":
-            made.append(UserspaceWireGuard(kernel.netlink, namespace))
-        else:
-            made.append(KernelWireGuard(kernel.netlink, namespace))
-        return made[-1]
-
-    try:
-        if request.param == "kernel" and not await kernel_has_wireguard(kernel.netlink, device):
-            pytest.skip("needs a kernel with WireGuard (CONFIG_WIREGUARD)")
-        holder = socket_in(namespace, socket.AF_INET, socket.SOCK_DGRAM)
-        holder.bind(("0.0.0.0", TAKEN_PORT))
-        yield Subject(again(), kernel, again, namespace, device)
-        holder.close()
-    finally:
-        for wireguard in made:
-            await wireguard.close()
-        await kernel.close()
-
-
-@pytest.fixture
-async def device(subject: Subject, key_file: Path) -> str:
-    """Create the WireGuard device under test."""
-    ensure_private_key(key_file)
-    await subject.wireguard.ensure_device(subject.device, key_file, 51820, 1280, ALIAS)
-    return subject.device
 
 
 async def test_wireguard_device_is_created_as_configured(subject: Subject, device: str, key_file: Path) -> None:

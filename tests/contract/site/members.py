@@ -5,9 +5,11 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import closing, suppress
 from pathlib import Path
 
+import pytest
 import yaml
 from bgplb_lab.control import wait_for
 from typer.testing import CliRunner
@@ -23,10 +25,13 @@ from orchestrator.site.etcd.members import check_restart
 from orchestrator.site.host_bundle import bundle_files
 from orchestrator.site.setup.bundle import read_bundle
 from orchestrator.store.connect import read_credentials
-from orchestrator.store.etcd.cluster import is_healthy
+from orchestrator.store.etcd.cluster import is_healthy, open_cluster
+from orchestrator.store.schema.keys import Keys
+from tests.contract.store.cluster import need_etcd
 
 BGPLB = str(Path(sys.executable).with_name("bgplb"))
 WAIT_S = 90.0
+KEYS = Keys("/bgplb/v1/")
 
 
 class LoopbackSite:
@@ -112,3 +117,19 @@ class LoopbackSite:
             self.stop(number, signal.SIGKILL)
         for log in sorted(self.folder.glob("*/log")):
             print(log, log.read_text()[-3000:], sep="\n")
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[LoopbackSite]:
+    need_etcd()
+    with closing(LoopbackSite(tmp_path)) as made:
+        yield made
+
+
+def assert_gateway_is_confined(site: LoopbackSite, number: int) -> None:
+    async def permissions() -> list[bool]:
+        async with open_cluster([site.url(number)], BootClock(), read_credentials(site.gateway())) as cluster:
+            return [await cluster.may_read(KEYS.agent("node", name)) for name in ("gw-a", "gw-b")]
+
+    site.wait_serving(number)
+    assert asyncio.run(permissions()) == [True, False]

@@ -6,7 +6,6 @@ import json
 import shutil
 import signal
 import subprocess
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -22,18 +21,16 @@ from orchestrator.process.clock import BootClock
 from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd.members import probe_port
 from orchestrator.store import discovery
-from orchestrator.store.connect import open_store, read_credentials
-from orchestrator.store.etcd.cluster import open_cluster
+from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.ports import members_at_peer_port, tls_context
 from orchestrator.store.known_members import FILE
-from orchestrator.store.schema.keys import Keys
 from tests.compat import releases
-from tests.contract.site.members import WAIT_S, LoopbackSite
-from tests.contract.store.cluster import need_etcd
+from tests.contract.site.members import KEYS, WAIT_S, LoopbackSite, assert_gateway_is_confined, site
 from tests.waiting import until
 
+__all__ = ["site"]
+
 pytestmark = pytest.mark.timeout(400)
-KEYS = Keys("/bgplb/v1/")
 SECURE = {"etcd access": "ok", "etcd peers": "ok"}
 OLD_INSTALL = """
 import sys
@@ -47,13 +44,6 @@ for bundle in Path(sys.argv[1]).glob("machines/orch-*.yaml"):
     for name, file in files_of(read_machine(bundle), etc).items():
         (etc / name).write_text(file.text)
 """
-
-
-@pytest.fixture
-def site(tmp_path: Path) -> Iterator[LoopbackSite]:
-    need_etcd()
-    with closing(LoopbackSite(tmp_path)) as made:
-        yield made
 
 
 @pytest.fixture(scope="module")
@@ -88,15 +78,6 @@ def is_open(site: LoopbackSite, number: int, port: int) -> bool:
 
 def wait_open(site: LoopbackSite, number: int, port: int) -> None:
     until(lambda: is_open(site, number, port), f"port {port} of member {number}", WAIT_S)
-
-
-def assert_gateway_is_confined(site: LoopbackSite, number: int) -> None:
-    async def permissions() -> list[bool]:
-        async with open_cluster([site.url(number)], BootClock(), read_credentials(site.gateway())) as cluster:
-            return [await cluster.may_read(KEYS.agent("node", name)) for name in ("gw-a", "gw-b")]
-
-    site.wait_serving(number)
-    assert asyncio.run(permissions()) == [True, False]
 
 
 def http_status(site: LoopbackSite, method: str, path: str) -> int:

@@ -21,8 +21,7 @@ from orchestrator.store.etcd.ports import server_version, tls_context
 from orchestrator.store.etcd_faults import tls_fault
 from orchestrator.store.port import Refused
 from tests.contract.auth.joinable_site import invoke
-from tests.contract.site.members import LoopbackSite
-from tests.contract.site.test_etcd_cluster import KEYS, assert_gateway_is_confined
+from tests.contract.site.members import KEYS, LoopbackSite, assert_gateway_is_confined
 from tests.contract.store.cluster import need_etcd
 from tests.pinned import bundled_etcd, pinned
 
