@@ -6,19 +6,21 @@ import re
 import socket
 import subprocess
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
 from dataplane.diff import Op, diff
 from dataplane.errors import ProgramMissing
+from dataplane.host import loop_thread
 from dataplane.host.namespace import in_namespace
 from dataplane.host.programs import Program, path_of
 from dataplane.kernel import LinuxKernel
 from dataplane.model import KernelState
 from dataplane.neighbours import Announcer
 from tests.contract.kernel.fakes import FakeKernel
+from tests.waiting import until
 
 _numbers = itertools.count()
 
@@ -50,6 +52,20 @@ def ip(*arguments: str) -> str:
     done = subprocess.run([str(path_of("ip")), *arguments], capture_output=True, text=True, timeout=20, check=False)
     assert done.returncode == 0, f"ip {' '.join(arguments)}: {done.stderr}"
     return done.stdout
+
+
+@contextmanager
+def as_own_namespace(namespace):
+    """Make a namespace the process's own, as an agent's is. That includes the side thread, which starts nft."""
+    with in_namespace(namespace), pytest.MonkeyPatch.context() as patch:
+        aside = loop_thread._loop.__wrapped__()
+        patch.setattr(loop_thread, "_loop", lambda: aside)
+        try:
+            yield
+        finally:
+            aside.call_soon_threadsafe(aside.stop)
+            until(lambda: not aside.is_running(), "the side thread ends")
+            aside.close()
 
 
 def inside(namespace: str, *command: str) -> subprocess.CompletedProcess[str]:

@@ -11,8 +11,6 @@ from weakref import WeakSet
 
 import pytest
 
-from dataplane.host import loop_thread
-from dataplane.host.namespace import in_namespace
 from dataplane.kernel import LinuxKernel
 from dataplane.netlink.netlink import Netlink
 from dataplane.netlink.removals import RemovalMonitor
@@ -35,8 +33,8 @@ from orchestrator.edge.spread import ClientSpreader
 from orchestrator.edge.state import EdgeState
 from tests.agents.edge_world import EdgeWorld
 from tests.agents.fakes import group
-from tests.contract.kernel.conftest import need, shell, socket_in, unique
-from tests.waiting import eventually, until
+from tests.contract.kernel.conftest import as_own_namespace, need, shell, socket_in, unique
+from tests.waiting import eventually
 
 GATEWAYS = ("a", "b", "c")
 PREFIXES = ("192.0.2.0/29", "2001:db8:2::/125")
@@ -257,17 +255,11 @@ KINDS = socket.SOCK_STREAM, socket.SOCK_DGRAM
 
 
 @pytest.fixture
-def hosts(make_namespace, monkeypatch):
+def hosts(make_namespace):
     need("wireguard-go", "nft", "ip")
     made = {name: make_namespace() for name in ("edge", "client", *GATEWAYS)}
-    with in_namespace(made["edge"]):
-        # The side thread starts nft, and is in the namespace of the thread that created it.
-        aside = loop_thread._loop.__wrapped__()
-        monkeypatch.setattr(loop_thread, "_loop", lambda: aside)
+    with as_own_namespace(made["edge"]):
         yield made
-    aside.call_soon_threadsafe(aside.stop)
-    until(lambda: not aside.is_running(), "the side thread ends")
-    aside.close()
 
 
 @pytest.fixture

@@ -4,13 +4,12 @@ import asyncio
 from contextlib import closing
 from unittest.mock import AsyncMock, Mock
 
-from dataplane.host.namespace import in_namespace
 from dataplane.nft import owned, program
 from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.path_table import Handshakes
 from dataplane.nft.rules import chain, joined, regular_chains, rules, ruleset_of
 from dataplane.nft.table import Nft
-from tests.contract.kernel.conftest import inside, need
+from tests.contract.kernel.conftest import as_own_namespace, inside, need
 
 RULESET = ruleset_of([chain("input", "filter", "input", 0)], rules("input", [[{"accept": None}]]))
 
@@ -67,5 +66,5 @@ def test_own_loads_cause_no_reading_of_other_tables_and_hide_no_foreign_change(n
     need("nft")
     monkeypatch.setattr(owned, "_read", read := Mock(wraps=owned._read))
     monkeypatch.setattr(program, "list_ruleset", listed := AsyncMock(wraps=program.list_ruleset))
-    with in_namespace(namespace):  # as for an agent, it is the process's own
+    with as_own_namespace(namespace):
         asyncio.run(play())
