@@ -60,7 +60,7 @@ def values_of(node, source):
     ("table", "makers"),
     [
         (CONDITIONS, {"Condition": 0}),
-        (PRECONDITIONS, {"Precondition": 0, ".matches_desired": 0}),
+        (PRECONDITIONS, {"Precondition": 0, "matches_desired": 0}),
     ],
     ids=["conditions", "preconditions"],
 )
