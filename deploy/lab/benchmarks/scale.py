@@ -47,7 +47,7 @@ PROBE_INTERVAL_US = 5000
 """Sparser than in other benchmarks: the probes only confirm the times taken from the kernel's events."""
 CONTROL_PLANE_NICE = -10
 IDLE_S = 30.0
-IDLE_LIMITS = {"cpu_percent": 10.0, "rss_mb": 200.0}
+IDLE_LIMITS = {"cpu_percent": 10.0, "rss_mb": 160.0}
 """For each daemon, with up to `IDLE_POOLS` pools. They grow in proportion beyond that."""
 IDLE_POOLS = 1000
 MAIN_TABLE = 254
