@@ -23,7 +23,7 @@ from tests.wiring.orchestrators import edge_gateway, write_manifests
 pytestmark = pytest.mark.root
 
 PYTHON, PACKAGES = os.path.realpath(sys.executable), str(Path(pytest.__file__).parents[1])
-HOME = "/run/laptop/work"
+HOME = "/run/laptop/site"
 PASSWORD = "only-for-this-test"
 PREPARE = """
 overlay() {
@@ -38,7 +38,7 @@ mount --bind "$5" /run/source; mount --bind "$4" /run/packages
 printf '/run/source\\n/run/packages\\n' > "$(echo /run/venv/lib/*/site-packages)/bgplb.pth"
 printf '#!/run/venv/bin/python -I\\nfrom orchestrator.cli.main import main\\nmain()\\n' > /run/bgplb-command
 install /run/bgplb-command /usr/bin/bgplb
-mkdir -p /run/sshd /run/laptop/work /etc/bgplb; ssh-keygen -qN '' -t ed25519 -f /run/host-key
+mkdir -p /run/sshd /run/laptop/site /etc/bgplb; ssh-keygen -qN '' -t ed25519 -f /run/host-key
 id sshd || useradd --system --no-log-init sshd
 for user in me admin careful; do useradd --no-log-init -d /run/laptop -s /bin/sh -p '*' $user; done
 echo "careful:$3" | chpasswd
@@ -67,7 +67,7 @@ END
 mkdir /run/chatty; echo 'echo Welcome; printf back' > /run/chatty/.bashrc
 useradd --no-log-init -d /run/chatty -s /bin/bash -p '*' chatty; echo 'chatty ALL=NOPASSWD: ALL' >> /etc/sudoers
 useradd --no-log-init -d /run/chatty -s /bin/true -p '*' barred
-chown -R me /run/laptop; chmod 700 /run/laptop/work
+chown -R me /run/laptop; chmod 700 /run/laptop/site
 """
 SSHD = "-De -f/dev/null -h/run/host-key -oListenAddress=127.0.0.1 -oAuthorizedKeysFile=/run/authorized -oStrictModes=no"
 
@@ -174,7 +174,7 @@ def test_a_users_text_arrives_as_typed_and_a_loops_input_stays_unread(hosts):
     assert dump["orders"][0]["reason"] == reason
 
 
-@pytest.mark.parametrize("argument", ["bad.yaml", "../work/bad.yaml", f"{HOME}/bad.yaml", "."])
+@pytest.mark.parametrize("argument", ["bad.yaml", "../site/bad.yaml", f"{HOME}/bad.yaml", "."])
 def test_a_local_file_is_read_and_named_in_errors(hosts, argument):
     before = hosts.logins()
     done = hosts.type(f"echo 'kind: [' > bad.yaml; bgplb --host vps manifests check {argument}", 3)
