@@ -115,6 +115,8 @@ class Priority:
     """Applies an edge's limits and budgets, before the forwarding checks could take the drops for a firewall's."""
     REPLY_GUARD = -88
     """Releases a service's packets that no other chain has marked for a tunnel, and remembers its clients."""
+    REPLIES_TO_SELF = -87
+    """Keeps a gateway from delivering locally a reply that must first pass an edge."""
     FILTER = 0
     """Drops packets by their route or their final destination."""
     BEFORE_SNAT = 90

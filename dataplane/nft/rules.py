@@ -9,6 +9,7 @@ should be there and what is there compare as text. Chains, in the order in which
 ``probe``        the probe's address is translated to the responder behind the forwarding path
 ``output``       the same copy for locally generated replies
 ``postrouting``  TCP MSS is clamped
+``to_self_*``    a reply to one of the gateway's own connections is routed into the tunnel, and not delivered locally
 
 Only SYN packets enter the ``clamp`` chains. An edge clamps in ``forward`` alone, which WireGuard's own packets skip.
 A rule that is joined to ``prerouting`` sees no replies.
@@ -35,6 +36,9 @@ MANGLE = Priority.MANGLE
 _ALL_BITS = 0xFFFFFFFF
 _PROTOCOL_NUMBERS = {"icmp": 1, "tcp": 6, "udp": 17, "icmpv6": 58, "ipv6-icmp": 58, "sctp": 132}
 
+_NOT_LOCAL = "fd62:6770:6c62::fd"
+"""Stands in for a destination while the packet is routed. No packet leaves with it."""
+
 Json = dict[str, Any]
 _ACCEPT: Json = {"accept": None}
 
@@ -54,7 +58,8 @@ class GatewayRules:
     ``mtu`` is the tunnel MTU. ``probe`` maps each probe address to the responder's address. Raises ValueError for a
     duplicate mark or one outside the mask.
 
-    Replies from the prefixes `direct` get `usual_mark` if their client has not come through a tunnel.
+    Replies from the prefixes `direct` get `usual_mark` if their client has not come through a tunnel. The gateway can
+    itself be a client of the IPv6 prefixes `mapped`, through an edge, from its addresses in `lan_subnets`.
     """
 
     tunnels: tuple[MarkedTunnel, ...]
@@ -63,6 +68,8 @@ class GatewayRules:
     probe: Mapping[str, str] = field(default_factory=dict)
     direct: tuple[str, ...] = ()
     usual_mark: int = 0
+    mapped: tuple[str, ...] = ()
+    lan_subnets: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         marks = [tunnel.mark for tunnel in self.tunnels]
@@ -77,7 +84,7 @@ class GatewayRules:
         requests = [self._mark_rule(tunnel) for tunnel in self.tunnels]
         no_request = [is_(_ct("direction"), "reply"), _ACCEPT]  # also most of WireGuard's own packets
         prerouting = [*_clamp_on("iifname", devices), *([*each, _ACCEPT] for each in replies), no_request, *requests]
-        return _render(
+        ruleset = _render(
             [
                 chain("prerouting", "filter", "prerouting", Priority.MARKS),
                 chain("probe", "nat", "prerouting", Dnat.FORWARDS),
@@ -91,6 +98,35 @@ class GatewayRules:
                 *rules("clamp", _clamp(self.mtu)),
             ]
         )
+        return joined(ruleset, self._replies_to_self()) or ruleset
+
+    def _replies_to_self(self) -> str | None:
+        """Without a NAT at home, the gateway's request to an edge's IPv6 address returns with its own source.
+
+        Only the edge can give the reply that address, but the kernel's rule for local addresses precedes all others. So
+        the reply has another destination while it is routed, and conntrack then supplies the real one.
+        """
+        pools, lan = _prefix_set(self.mapped, 6), _prefix_set(self.lan_subnets, 6)
+        if not (pools and lan and self.tunnels):
+            return None
+        destination = {"payload": {"protocol": "ip6", "field": "daddr"}}
+        marks = sorted(tunnel.mark for tunnel in self.tunnels)
+        hide = [
+            is_(destination, lan),
+            is_(_ct("direction"), "reply"),
+            is_(_masked(_ct("mark"), self.mask), {"set": marks} if len(marks) > 1 else marks[0]),
+            is_({"ct": {"key": "ip6 daddr", "dir": "original"}}, pools),
+            is_({"fib": {"result": "type", "flags": ["daddr"]}}, "local"),
+            _mangle(destination, _NOT_LOCAL),
+        ]
+        restore = [is_(destination, _NOT_LOCAL), _mangle(destination, {"ct": {"key": "ip6 saddr", "dir": "original"}})]
+        chains = [
+            chain("to_self_forwarded", "filter", "prerouting", Priority.REPLIES_TO_SELF),
+            chain("to_self_local", "route", "output", Priority.REPLIES_TO_SELF),
+            last_chain(),
+        ]
+        hiding = [*rules("to_self_forwarded", [hide]), *rules("to_self_local", [hide])]
+        return ruleset_of(chains, [*hiding, *rules("postrouting", [restore])])
 
     def _direct_replies(self) -> Iterator[list[Json]]:
         """A connection that began during a flush has no mark either.

@@ -100,7 +100,7 @@ class GatewayPoolController(Controller):
         """Cached, because it is too expensive to recompute on every pass with a thousand pools."""
         self._prepared: NodeState | None = None
         """The state that `_desired` was computed from. `state` may be newer."""
-        self._host_inputs: tuple[frozenset[str], bool] | None = None
+        self._host_inputs: tuple[frozenset[str], bool, frozenset[str]] | None = None
         self._preconditions: tuple[Precondition, ...] = ()
         self.check_context = CheckContext(
             ClientEvidence(self._clock),
@@ -347,15 +347,15 @@ class GatewayPoolController(Controller):
 
     def _compute_desired(self) -> DesiredState:
         state, ipvs = self.state, bool(self.runtime.kernel.sysctls.read([IPVS_REROUTE]))
-        if self._prepared is state and self._host_inputs == (self.tunnels.silent, ipvs):
+        host_inputs = self.tunnels.silent, ipvs, self.lan.subnets()
+        if self._prepared is state and self._host_inputs == host_inputs:
             return self._desired
-        self._prepared, self._host_inputs = state, (self.tunnels.silent, ipvs)
+        self._prepared, self._host_inputs = state, host_inputs
         kernel = node_state.kernel_state(self._config, state, self._responder, ipvs, self.tunnels.silent)
         bird = node_state.bird_config(self._config, state.base, state.unnumbered)
         peers = tuple(session.name for session in bird.sessions) if bird else ()
-        direct = node_state.direct_prefixes(self._config, state)
         return DesiredState(
-            replace(kernel, nft=node_state.nft_table(self._config, state.base, self._responder, direct)),
+            replace(kernel, nft=node_state.nft_table(self._config, state, self._responder, self.lan.subnets())),
             tables=frozenset(node_state.tables(self._config, state.base)),
             bird=(BirdFragment("pools", gateway_text(bird), peers),) if bird else (),
             leased=self._expiring_addresses(),

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from ipaddress import IPv4Address, ip_address
+from ipaddress import IPv4Address, IPv6Network, ip_address
 
 from birdctl.commands import network
 from birdctl.render import Announcements, Bfd, BgpSession, Fabric, GatewayConfig, PoolAnnouncement
@@ -26,6 +26,8 @@ from orchestrator.gateway.source_rules import MIN_SERVICE_PREFIX_LENGTH, direct_
 
 NODE_STATE = "node.json"
 """The file of `NodeState` in the state directory."""
+
+_UNIQUE_LOCAL = IPv6Network("fc00::/7")
 
 MAX_DEDICATED_PROTOCOLS = 100
 """Beyond this many pools, those without a locator share one static protocol per IP version in BIRD.
@@ -307,9 +309,10 @@ _aggregate = lru_cache(maxsize=1)(aggregate)
 
 
 def nft_table(
-    config: NodeAgentConfig, tunnel_config: TunnelConfig, responder: ProbeNamespace, direct: tuple[str, ...]
+    config: NodeAgentConfig, state: NodeState, responder: ProbeNamespace, lan_subnets: Collection[str]
 ) -> str | None:
     """Render the gateway's nft table: connection marks, probe DNAT and MSS clamping. None without a tunnel."""
+    tunnel_config = state.base
     if not tunnel_config.tunnels:
         return None
     tunnels = tuple(
@@ -320,7 +323,22 @@ def nft_table(
     probe = {tunnel.probe_ipv4: responder.inside_address(4) for tunnel in tunnel_config.tunnels}
     probe |= {tunnel.probe_ipv6: responder.inside_address(6) for tunnel in tunnel_config.tunnels if tunnel.probe_ipv6}
     mask = config.marks.mask
-    return nft_rules.GatewayRules(tunnels, mask, tunnel_config.mtu, probe, direct, pod_marks(mask)[1]).ruleset()
+    return nft_rules.GatewayRules(
+        tunnels,
+        mask,
+        tunnel_config.mtu,
+        probe,
+        direct=direct_prefixes(config, state),
+        usual_mark=pod_marks(mask)[1],
+        mapped=_private_ipv6_prefixes(state),
+        lan_subnets=aggregate(lan_subnets),
+    ).ruleset()
+
+
+def _private_ipv6_prefixes(state: NodeState) -> tuple[str, ...]:
+    """Return the pools' IPv6 prefixes that clients reach only through an edge's port mappings."""
+    ipv6 = aggregate(prefix for pool in state.pools.values() for prefix in pool.prefixes if ":" in prefix)
+    return tuple(prefix for prefix in ipv6 if IPv6Network(prefix).subnet_of(_UNIQUE_LOCAL))
 
 
 def mark_usage(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> MarkUsage:

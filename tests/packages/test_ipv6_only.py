@@ -4,7 +4,6 @@ from contextlib import closing
 
 import pytest
 
-from tests.lab.local_clients import connects
 from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER, SERVICE, fetch_from, first_hop, ip
 from tests.packages.quick_start import QuickStart
 from tests.trust.small_internet import NetworkNamespace, wire
@@ -42,7 +41,10 @@ class Ipv6Site(QuickStart):
             if host is not self.client:
                 host.run("ip", "-4", "address", "flush", "dev", "eth0")
         self._connected[SERVICE_IPV6] = self.service
-        self._start(self.service, "-c", GREET)
+        self.start_greeter(self.service)
+
+    def start_greeter(self, host):
+        self._start(host, "-c", GREET)
 
     def serves(self, address, port=443):
         return fetch_from(self.client, address, port) == ["service"]
@@ -69,9 +71,18 @@ def test_a_site_without_ipv4_is_ok_and_serves(site):
 
 
 def test_clients_at_home_reach_the_exposure_although_the_service_sees_other_clients(site):
-    (standby,) = set(GATEWAYS) - {site.owner()}
-    for client in (site.phone, site.service, site[standby]):
-        assert connects(f"/proc/{client.pid}/ns/net", PUBLIC_IPV6, 443), client.name
+    for client in (site.phone, site.service, *(site[name] for name in GATEWAYS)):
+        assert fetch_from(client, PUBLIC_IPV6, 443) == ["service"], client.name
+
+
+def test_the_gateways_reach_their_own_service_at_the_public_address(site):
+    for name in GATEWAYS:
+        site.start_greeter(site[name])
+    site.enter(SERVER, f"bgplb expose 445/tcp --ipv6 --to gateway:{PORT}")
+    site.enter(SERVER, "bgplb status --wait 60")
+    for client in (site.client, *(site[name] for name in GATEWAYS)):
+        assert fetch_from(client, PUBLIC_IPV6, 445) == ["service"], client.name
+    site.enter(SERVER, "bgplb expose remove 445/tcp")
 
 
 def test_ipv4_clients_reach_a_lan_without_an_ipv4_router_also_after_a_power_cut(site):

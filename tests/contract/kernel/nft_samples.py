@@ -82,6 +82,8 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
         {pool: public},
         tuple(prefixes),
         0x60,
+        mapped=prefixes,
+        lan_subnets=("2001:db8:1::/64",),
     ).ruleset()
     yield EdgeRules(TUNNELS, 1280).ruleset()
     yield forwarding.mapping_rules(mappings, PREFIX, source_nat, [public], [22, 443], [f"{session}/{bits}"])

@@ -10,8 +10,9 @@ from dataplane.nft.table import Nft
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.doctor.network import check_unreadable_rules
 from tests.contract.kernel.conftest import inside, need
-from tests.contract.kernel.forward_path import MARK, MASK, SERVICES
+from tests.contract.kernel.forward_path import MARK, MASK, POOLS, SERVICES
 from tests.contract.kernel.forward_path import site as site
+from tests.waiting import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 CURRENT = GatewayRules((MarkedTunnel("bgplb-e0", MARK),), MASK, 1280).ruleset()
@@ -58,6 +59,32 @@ async def test_local_replies_keep_their_mark_too(site):
     for ruleset, served in ((RELEASED, 0), (CURRENT, 2)):
         assert await Nft(site.hosts["gateway"]).ensure(ruleset)
         assert site.connect(ports=(80,)) == served
+
+
+@pytest.mark.parametrize("service_host", ["pod", "gateway"])
+async def test_the_gateway_reaches_its_own_pool_at_the_edges_ipv6_address(site, service_host):
+    """The host `client` is the home router here, and translates nothing."""
+    public, lan = "2001:db8:113::2", "2001:db8:1::"
+    site.run("gateway", f"ip link add eth0 up type veth peer name home netns {site.hosts['client']}")
+    site.run("client", f"ip link set home up; ip addr add {lan}1/64 dev home; sysctl -q net.ipv6.conf.all.forwarding=1")
+    site.run("gateway", f"ip addr add {lan}11/64 dev eth0; ip route add ::/0 via {lan}1")
+    mapping = f"ip6 daddr {public} dnat to {SERVICES[1]}"
+    site.run("edge", f"nft 'table ip6 ports {{ chain c {{ type nat hook prerouting priority dstnat; {mapping}; }}; }}'")
+    target = {"pod": "fd10::2", "gateway": f"{lan}11"}[service_host]
+    site.run("gateway", f"nft add rule inet service c ip6 daddr {SERVICES[1]} tcp dport 80 dnat ip6 to {target}")
+    site.listen(service_host, 80)
+
+    def connections(host):
+        return site.connect([public], ports=(80,), host=host)
+
+    await eventually(lambda: connections("client"), "a client on the internet", 30)
+    site.listen("client", 81)
+    await eventually(lambda: site.connect([f"{lan}1"], ports=(81,), host="gateway"), "the home line", 30)
+    assert connections("gateway") == 0
+    rules = GatewayRules((MarkedTunnel("bgplb-e0", MARK),), MASK, 1280, mapped=POOLS, lan_subnets=(f"{lan}/64",))
+    assert await Nft(site.hosts["gateway"]).ensure(rules.ruleset())
+    await eventually(lambda: connections("gateway"), "the gateway's own connection", 10)
+    assert connections("client") == 1
 
 
 async def test_a_connection_survives_the_change_of_priorities_in_a_rollback_and_an_upgrade(site):

@@ -39,7 +39,7 @@ class Gateway:
         tunnel_config = make_tunnel_config("node", "gw-a", (POOL,), edges=EDGES)
         state = NodeState(tunnel_config, {"web": node_pool(True, 1, (POOL,))})
         whole = node_state.kernel_state(self.config, state, ProbeNamespace(host_device="lo"), False, silent)
-        rules = node_state.nft_table(self.config, tunnel_config, ProbeNamespace(), direct=())
+        rules = node_state.nft_table(self.config, node_state.NodeState(tunnel_config), ProbeNamespace(), ())
         return replace(whole, links=frozenset(), addresses=frozenset(), nft=rules)
 
     async def make(self, wanted: KernelState) -> None:

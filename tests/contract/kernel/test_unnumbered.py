@@ -32,7 +32,7 @@ async def test_unnumbered_tunnel_keeps_its_sources_and_path_mtu(make_namespace, 
         responder, kernel = ProbeNamespace(path.responder.name), path.gateway_kernel
         state = node_state.NodeState(BASE, unnumbered=True, min_device_mtu=1500)
         desired = node_state.kernel_state(CONFIG, state, responder, False)
-        desired = replace(desired, nft=node_state.nft_table(CONFIG, BASE, responder, direct=()))
+        desired = replace(desired, nft=node_state.nft_table(CONFIG, node_state.NodeState(BASE), responder, ()))
         await responder.with_ipv6(unnumbered=True).ensure(kernel.netlink)
         assert await converge(kernel, desired, node_state.tables(CONFIG, BASE))
         assert await converge(kernel, desired, node_state.tables(CONFIG, BASE)) == ()
