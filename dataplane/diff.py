@@ -4,6 +4,7 @@ Operations never touch foreign objects, except to restore the kernel's default r
 occupies the place of a desired one, :class:`~dataplane.errors.Conflict` is raised and nothing is returned.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from dataplane.errors import Conflict
@@ -117,8 +118,6 @@ def diff(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
     _refuse_conflicts(actual, desired)
     obsolete = frozenset(link.name for link in actual.links if link.ours) - {link.name for link in desired.links}
     additions, removals = _route_ops(actual, desired, obsolete)
-    rules_to_add = sorted((desired.rules | _lost_defaults(actual.rules)) - actual.rules, key=_rule_order)
-    rules_to_delete = sorted((r for r in actual.rules - desired.rules if r.ours), key=_rule_order)
     add_addresses, delete_addresses = _address_ops(actual, desired)
     return (
         *_link_ops(actual, desired),
@@ -126,13 +125,26 @@ def diff(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
         *_sysctl_ops(actual, desired),
         *((ReplaceNft(desired.nft),) if desired.nft != actual.nft else ()),
         *additions,
-        *(AddRule(rule) for rule in rules_to_add),
-        *(DeleteRule(rule) for rule in rules_to_delete),
+        *add_rules((desired.rules | _lost_defaults(actual.rules)) - actual.rules),
+        *delete_rules(rule for rule in actual.rules - desired.rules if rule.ours),
         *removals,
         *delete_addresses,
         *_source_ops(delete_addresses, desired),
         *(DeleteLink(name) for name in sorted(obsolete)),
     )
+
+
+def add_rules(rules: Iterable[Rule]) -> list[AddRule]:
+    """Order the additions so that no rule acts before the exemptions above it do.
+
+    The kernel changes one rule at a time while packets flow, and ignores a `goto` whose target is missing.
+    """
+    return [AddRule(rule) for rule in sorted(rules, key=_rule_order)]
+
+
+def delete_rules(rules: Iterable[Rule]) -> list[DeleteRule]:
+    """Order the deletions so that no rule outlasts the exemptions above it."""
+    return [DeleteRule(rule) for rule in sorted(rules, key=_rule_order, reverse=True)]
 
 
 def restore_ops(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
@@ -246,8 +258,9 @@ def _route_order(route: Route) -> tuple[int, str, int]:
     return (route.table, route.prefix, route.metric or 0)
 
 
-def _rule_order(rule: Rule) -> tuple[int, str, int, str]:
-    return (rule.priority, rule.family, rule.table, repr(rule))
+def _rule_order(rule: Rule) -> tuple[bool, int, str, int, str]:
+    acts = bool(rule.table or rule.goto or rule.blackhole)  # the others are only targets
+    return (acts, rule.priority, rule.family, rule.table, repr(rule))
 
 
 def _address_order(address: Address) -> tuple[str, str]:

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from dataplane.conntrack.pods import delete_stale
-from dataplane.diff import AddRule, DeleteRoute, DeleteRule, diff
+from dataplane.diff import DeleteRoute, add_rules, delete_rules, diff
 from dataplane.host.sysctl import Sysctls
 from dataplane.kernel import LinuxKernel
 from dataplane.model import POD_RULES, ROUTE_PROTOCOL, KernelState
@@ -56,8 +56,8 @@ class WorkerPods:
         await kernel.apply(
             (
                 *(op for op in changes if not isinstance(op, DeleteRoute)),
-                *map(AddRule, sorted(desired.rules - rules, key=lambda rule: rule.priority)),
-                *map(DeleteRule, sorted(rules - desired.rules, key=lambda rule: -rule.priority)),
+                *add_rules(desired.rules - rules),
+                *delete_rules(rules - desired.rules),
                 *(op for op in changes if isinstance(op, DeleteRoute)),
             )
         )

@@ -8,10 +8,13 @@ and it would stop the edge's own packets too.
 """
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from functools import lru_cache
 from ipaddress import IPv4Address, IPv6Address
 from itertools import islice
 
+from dataplane.diff import delete_rules
+from dataplane.errors import DataplaneError
 from dataplane.model import LAST_RULES, TABLE_MAIN, KernelState, Rule, canonical
 from dataplane.netlink.lookup import CLIENTS, RouteLookup
 from fsm.overlap import aggregate, intersects, span
@@ -52,6 +55,9 @@ class LoopGuard(Controller):
         return self._desired
 
     async def close(self) -> None:
+        """Remove the rules, since the previous release would do so in an order that drops the pools' packets."""
+        with suppress(DataplaneError):
+            await self._pools.runtime.kernel.netlink.apply(delete_rules(self._desired.kernel.rules))
         self._lookup.close()
 
 

@@ -15,7 +15,7 @@ from itertools import pairwise
 from dataplane.conntrack.edge_flows import FlowPolicy
 from dataplane.conntrack.stale import delete_mistranslated, delete_outdated
 from dataplane.conntrack.two_way import sweep_edge
-from dataplane.diff import AddRule, DeleteRule
+from dataplane.diff import add_rules, delete_rules
 from dataplane.errors import DataplaneError
 from dataplane.host.networks import foreign_networks, overlapping
 from dataplane.host.socket_diag import listeners
@@ -337,9 +337,9 @@ class PortMappings(Controller):
 
         self._desired = desired(safe)
         if obsolete := present - guard.rules:
-            await self._runtime.kernel.netlink.apply([DeleteRule(rule) for rule in obsolete])
+            await self._runtime.kernel.netlink.apply(delete_rules(obsolete))
         if present and (passing := safe - actual):  # the table is about to set another bit
-            await self._runtime.kernel.netlink.apply([AddRule(rule) for rule in passing])
+            await self._runtime.kernel.netlink.apply(add_rules(passing))
         await self._runtime.reconciler.ensure_rules()
         self._desired = desired(guard.rules)
 
@@ -505,10 +505,15 @@ class PortMappings(Controller):
         return self._faults
 
     async def close(self) -> None:
-        """Remove the reset guard: without an agent nothing restores the DNAT rules, or yields a port to a program."""
-        resets = (rule for rule in self._desired.kernel.rules if rule.priority not in LAST_RULES)
+        """Remove the reset guard: without an agent nothing restores the DNAT rules, or yields a port to a program.
+
+        A leak guard that serves only former owners goes too. After a rollback, the previous release would remove its
+        rules in an order that drops the pools' packets.
+        """
+        lasting = LAST_RULES if self._digests else ()
+        removed = (rule for rule in self._desired.kernel.rules if rule.priority not in lasting)
         with suppress(DataplaneError):
-            await self._runtime.kernel.netlink.apply([DeleteRule(rule) for rule in resets])
+            await self._runtime.kernel.netlink.apply(delete_rules(removed))
         self._reset_guard.close()
         self._lookup.close()
 

@@ -9,7 +9,7 @@ from ipaddress import ip_network
 from itertools import islice
 
 from dataplane.conntrack.stale import delete_outdated, delete_unanswered
-from dataplane.diff import DeleteRule
+from dataplane.diff import delete_rules
 from dataplane.errors import DataplaneError
 from dataplane.firewall.evaluation import Firewall, Packets
 from dataplane.host.distribution import shell_name
@@ -152,7 +152,7 @@ class PortForwards(Controller):
     async def close(self) -> None:
         """Remove the reset guard: without an agent nothing restores the NAT rules, or follows the ephemeral range."""
         with suppress(DataplaneError):
-            await self._runtime.kernel.netlink.apply([DeleteRule(rule) for rule in self._desired.kernel.rules])
+            await self._runtime.kernel.netlink.apply(delete_rules(self._desired.kernel.rules))
         await self._services.close()
         await self._backends.close()
 

@@ -18,6 +18,7 @@ from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
 from orchestrator.agent.controller import DesiredState
 from orchestrator.agent.validation import check_pool
+from orchestrator.edge.keeping import Hold, Keeping
 from orchestrator.edge.leak_guard import is_diverting
 from orchestrator.edge.port_mappings import PortMappings, _HostNetwork
 from orchestrator.edge.state import EdgeState
@@ -212,6 +213,16 @@ async def test_leak_guard_diverts_a_pool_only_once_the_table_marks_it_and_outlas
     assert "source_nat_mark" in guarded.desired_state().kernel.nft
     await guarded.close()
     guarded._runtime.kernel.netlink.apply.assert_awaited_once_with([])
+
+
+async def test_a_leak_guard_for_a_former_owner_alone_ends_with_the_agent(guarded):
+    keeping = {"web": Keeping("gw-b", (Hold("gw-b", 1, 0.0, 60),))}
+    guarded._controller.state = replace(guarded._controller.state, keeping=keeping)
+    await guarded.prepare()
+    assert diverted(guarded) == [(f"{POOL}/32", "bgplb-g0")]
+    await guarded.close()
+    (deletions,) = guarded._runtime.kernel.netlink.apply.await_args.args
+    assert [is_diverting(deletion.rule) for deletion in deletions] == [True, False]
 
 
 @pytest.mark.parametrize(

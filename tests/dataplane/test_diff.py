@@ -147,6 +147,20 @@ def test_kernel_diff_adds_routes_before_policy_rules_and_deletes_them_after(
     assert ranks == sorted(ranks)
 
 
+@pytest.mark.parametrize(
+    "guard",
+    [
+        (Rule("ipv4", 32764, 254, fwmark=0x10), Rule("ipv4", 32765, 10077, source=PREFIXES[0])),
+        (Rule("ipv6", 32764, 254, min_prefix_length=1), Rule("ipv6", 32765, 0, blackhole=True)),
+        (Rule("ipv4", 10103, 0), Rule("ipv4", 10100, 0, to="10.0.0.0/8", goto=10103), Rule("ipv4", 10101, 10077)),
+    ],
+)
+def test_a_guards_last_rule_never_acts_without_its_exemption(guard):
+    guarded = KernelState(rules=frozenset(guard))
+    assert diff(KernelState(), guarded) == tuple(map(AddRule, guard))
+    assert diff(guarded, KernelState()) == tuple(map(DeleteRule, reversed(guard)))
+
+
 def test_kernel_diff_moves_a_route_with_a_single_replace_operation() -> None:
     links = frozenset(Link(name, "wireguard", 1280, "bgplb:x") for name in OURS)
     old = Route("192.0.2.0/26", 254, "bgplb-g0", mtu_lock=1280)

@@ -4,14 +4,14 @@ import asyncio
 import shutil
 import socket
 import struct
-from contextlib import closing
 from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
+from dataplane.diff import add_rules
 from dataplane.host import programs
-from dataplane.netlink.route_writer import RouteWriter
+from dataplane.kernel import LinuxKernel
 from fsm.records import TunnelConfig
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.edge.loop_guard import LoopGuard
@@ -373,12 +373,13 @@ async def test_the_rest_of_a_routed_prefix_does_not_loop(site):
     async def guard():
         await controller.prepare()
         rules = controller.desired_state().kernel.rules
-        with closing(RouteWriter(site.hosts["edge"])) as writer:
-            writer.write_all([("add", rule) for rule in rules])
+        await kernel.netlink.apply(add_rules(rules))
         return rules
 
     config = TunnelConfig(accept=POOLS, aggregates=("192.0.2.0/24", "2001:db8:2::/48"))
-    controller = LoopGuard(SimpleNamespace(state=SimpleNamespace(base=config)), site.hosts["edge"])
+    kernel = LinuxKernel.of(site.hosts["edge"])
+    pools = SimpleNamespace(state=SimpleNamespace(base=config), runtime=SimpleNamespace(kernel=kernel))
+    controller = LoopGuard(pools, site.hosts["edge"])
     rest = "192.0.2.100", "2001:db8:2:1::50"
     site.run("client", f"{SYSCTLS.format(1)} net.ipv4.conf.all.accept_local=1")
     assert min(map(arrivals, rest)) > 10
@@ -386,6 +387,10 @@ async def test_the_rest_of_a_routed_prefix_does_not_loop(site):
     assert [*map(arrivals, rest), site.connect()] == [1, 1, 2]
     site.run("edge", "ip route add 192.0.2.96/28 dev bgplb-g0")
     assert "bgplb-g0" in site.run("edge", "ip route get 192.0.2.100 from 198.51.100.2 iif eth0")
+    await controller.close()
+    assert "proto 77" not in site.run("edge", "ip rule; ip -6 rule")
+    controller = LoopGuard(pools, site.hosts["edge"])
     site.run("edge", "; ".join(f"ip route add blackhole {prefix}" for prefix in config.aggregates))
     assert not await guard()
     await controller.close()
+    await kernel.close()
