@@ -1,9 +1,11 @@
 """The README's commands on a server and a home that have no IPv4."""
 
+import socket
 from contextlib import closing
 
 import pytest
 
+from dataplane.host.namespace import in_namespace
 from tests.packages.home_site import GATEWAYS, PUBLIC, SERVER, SERVICE, fetch_from, first_hop, ip
 from tests.packages.quick_start import QuickStart
 from tests.trust.small_internet import NetworkNamespace, wire
@@ -50,6 +52,16 @@ class Ipv6Site(QuickStart):
         return fetch_from(self.client, address, port) == ["service"]
 
 
+def greeting(host, port):
+    """Connect to the server's address from a host's network. The gateways have no Python of their own."""
+    with in_namespace(f"/proc/{host.pid}/ns/net"):
+        sock = socket.socket(socket.AF_INET6)
+    with sock:
+        sock.settimeout(3.5)
+        sock.connect((PUBLIC_IPV6, port))
+        return sock.recv(100)
+
+
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     with Ipv6Site(tmp_path_factory.mktemp("site"), tools=["iproute2"]) as made:
@@ -72,7 +84,7 @@ def test_a_site_without_ipv4_is_ok_and_serves(site):
 
 def test_clients_at_home_reach_the_exposure_although_the_service_sees_other_clients(site):
     for client in (site.phone, site.service, *(site[name] for name in GATEWAYS)):
-        assert fetch_from(client, PUBLIC_IPV6, 443) == ["service"], client.name
+        assert greeting(client, 443) == b"service", client.name
 
 
 def test_the_gateways_reach_their_own_service_at_the_public_address(site):
@@ -81,7 +93,7 @@ def test_the_gateways_reach_their_own_service_at_the_public_address(site):
     site.enter(SERVER, f"bgplb expose 445/tcp --ipv6 --to gateway:{PORT}")
     site.enter(SERVER, "bgplb status --wait 60")
     for client in (site.client, *(site[name] for name in GATEWAYS)):
-        assert fetch_from(client, PUBLIC_IPV6, 445) == ["service"], client.name
+        assert greeting(client, 445) == b"service", client.name
     site.enter(SERVER, "bgplb expose remove 445/tcp")
 
 
