@@ -45,7 +45,7 @@ demo-egress: setup ## SRv6 egress demo: tenant connections survive a gateway fai
 
 # Make two targets at once. MAKEFLAGS is unset so that tests that call make do not inherit it.
 PARALLEL = @env --unset=MAKEFLAGS $(MAKE) --no-print-directory --jobs=2 PYTHON=$(PYTHON)
-PYTEST := env --unset=MAKEFLAGS $(BIN)/pytest -p tests.evidence
+PYTEST := env --unset=MAKEFLAGS $(BIN)/pytest -p tests.support.runners.evidence
 IN_AREA = $(if $(AREA),--area='$(AREA)')
 
 check: setup ## lint, and the quick tests that need neither root nor servers
@@ -70,10 +70,10 @@ test-system: setup-system $(if $(filter-out tooling,$(AREA)),,site) ## long swee
 
 test-slow: setup-system site ## the system and chaos tests that are owed, stalest first; resumable (root; OPTIONS="--since main --minutes 60")
 	@$(PYTHON) deploy/setup/setup.py --rivals --traffic --rpm
-	env --unset=MAKEFLAGS $(BIN)/python -m tests.slow $(if $(AREA),--area $(AREA)) $(OPTIONS)
+	env --unset=MAKEFLAGS $(BIN)/python -m tests.support.runners.slow $(if $(AREA),--area $(AREA)) $(OPTIONS)
 
 test-debian13: setup ## setup, 'test', demo, BIRD 2 and 3, etcd and packages inside a fresh Debian 13 (root; STEPS=...: only these)
-	$(BIN)/python -m tests.debian13 $(STEPS)
+	$(BIN)/python -m tests.support.runners.debian13 $(STEPS)
 
 quick: setup ## the tests of 'check', without lint
 	$(PYTEST) -n auto -m "not system and not chaos and not benchmark and not servers and not root and not many" tests
@@ -86,12 +86,12 @@ chaos: setup-system ## the full fault injection suite, with packet counts; needs
 	$(PYTEST) -m "chaos and not benchmark" $(IN_AREA) tests
 
 fuzz: setup ## fuzz etcd for ten minutes as compromised agents and operators; other pools must be unaffected (root)
-	BGPLB_FUZZ_S=600 $(BIN)/pytest tests/trust/test_untrusted_writes.py -s -m "" -k "not untimed"
+	BGPLB_FUZZ_S=600 $(BIN)/pytest tests/contract/security/test_untrusted_writes.py -s -m "" -k "not untimed"
 
 mutants: setup $(BUILD)/mutants/tool ## check that quick tests catch mutations of the safety code (minutes; TARGETS=fencing; SURVIVORS=1: only those)
-	$(BIN)/python -m tests.mutants $(TARGETS) $(if $(SURVIVORS),--survivors)
+	$(BIN)/python -m tests.support.mutants $(TARGETS) $(if $(SURVIVORS),--survivors)
 
-$(BUILD)/mutants/tool: tests/mutants/requirements.lock | setup
+$(BUILD)/mutants/tool: tests/support/mutants/requirements.lock | setup
 	rm -rf $@
 	$(BIN)/pip install --quiet --require-hashes --no-deps --only-binary :all: --target $@ --requirement $<
 
@@ -100,7 +100,7 @@ sim: setup ## simulate faults on virtual time (SEEDS=10000: number of runs; SEED
 
 vm: setup ## test WireGuard, IPVS and a failover on Debian's stock kernel, and the arm64 packages, in VMs (root; slow)
 	@$(PYTHON) deploy/setup/setup.py --vm
-	$(BIN)/pytest tests/vm -m vm
+	$(BIN)/pytest tests/contract/vm -m vm
 
 image: venv ## build the image build/image.tar and its SBOM; needs no container engine (ARCH=arm64)
 	$(BIN)/python deploy/image/build.py $(if $(ARCH),--arch '$(ARCH)')
@@ -113,14 +113,14 @@ release: venv ## all that a release publishes, for amd64 and arm64, in build/rel
 
 containers: setup image ## test the image, and three orchestrators in containers if an engine can start (root; minutes)
 	@$(PYTHON) deploy/setup/setup.py --containers
-	$(BIN)/pytest tests/containers -m containers
+	$(BIN)/pytest tests/e2e/run_in_containers -m containers
 
 lint: setup ## ruff with its security rules, mypy --strict on the source, import contracts
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/python -m tests.style.private_names
+	$(BIN)/python -m tests.unit.style.private_names
 
 audit: image ## look for known vulnerabilities in the lock file and the image, and for newer patch releases; fails without a database
 	$(BIN)/python deploy/setup/audit.py --patches --image $(BUILD)/image.tar
@@ -162,10 +162,10 @@ bench-traffic: setup-traffic ## throughput beside plain WireGuard, power cuts un
 measure: setup ## take every figure of docs/reference/benchmarks.md at this commit (root; slow; NAMES=...: only these)
 	@$(PYTHON) deploy/setup/setup.py --rivals --traffic
 	@$(PYTHON) deploy/setup/pinned.py
-	$(BIN)/python -m tests.measure $(NAMES)
+	$(BIN)/python -m tests.support.benchmarks.measure $(NAMES)
 
 figures: setup ## benchmark 1,000 pools and 5,000 Services on a real API server: startup, updates, idle load, memory (minutes)
-	$(BIN)/python -m tests.kubernetes.figures
+	$(BIN)/python -m tests.support.benchmarks.controller
 
 soak: setup ## check 200 consecutive moves for leaked rules, keys, leases, files and memory (root; minutes)
 	@mkdir -p $(BUILD)
@@ -184,7 +184,7 @@ lock: $(BIN)/pip-compile ## update the lock files to match pyproject.toml (UPGRA
 	@# Start from the full lock, so that production gets a subset with the same versions.
 	cp requirements.lock requirements-run.lock
 	$(COMPILE) --build-deps-for wheel --extra kubernetes --output-file requirements-run.lock pyproject.toml
-	$(COMPILE) $(if $(UPGRADE),--upgrade) --output-file tests/mutants/requirements.lock tests/mutants/requirements.in
+	$(COMPILE) $(if $(UPGRADE),--upgrade) --output-file tests/support/mutants/requirements.lock tests/support/mutants/requirements.in
 	rm -rf *.egg-info # left by the build; its entry points would shadow those in .venv
 
 clean: ## remove build output and caches, except .venv

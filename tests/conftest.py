@@ -22,9 +22,10 @@ from hypothesis import HealthCheck, settings
 from xdist.remote import Producer
 from xdist.workermanage import WorkerController
 
-from tests import needs, pinned, speed
-from tests.scheduler import SCHEDULED_EARLY, TierScheduler, is_exclusive
-from tests.tiers import AREAS, NOT_SYSTEM, SMOKE, SYSTEM
+from tests.support import pinned, speed
+from tests.support.runners import needs
+from tests.support.runners.scheduler import SCHEDULED_EARLY, TierScheduler, is_exclusive
+from tests.support.runners.tiers import AREAS, NOT_SYSTEM, SMOKE, SYSTEM
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 
@@ -100,7 +101,9 @@ settings.load_profile("bgplb")
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--area", choices=list(AREAS), help="collect only the files of this area (tests/tiers.py)")
+    parser.addoption(
+        "--area", choices=list(AREAS), help="collect only the files of this area (tests/support/runners/tiers.py)"
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -1,4 +1,4 @@
-"""Services and policies as 0.6.0 leaves them. tests/kubernetes/test_gitops.py has the Secrets of older charts."""
+"""Services and policies as 0.6.0 leaves them. tests/contract/kubernetes/test_gitops.py has the Secrets of older charts."""
 
 import json
 
@@ -14,8 +14,8 @@ from orchestrator.kube.services.service import (
     read_service,
 )
 from orchestrator.kube.status.egress_status import dated_assignment
-from tests.kubernetes.service_claims import Leader
-from tests.kubernetes.services import OLD
+from tests.support.kubernetes.service_claims import Leader
+from tests.support.kubernetes.services import OLD
 
 PIN = {METALLB_ANNOTATION: "web", ADDRESSES_ANNOTATION: OLD}
 

@@ -10,11 +10,11 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemons import node_agent
 from orchestrator.egress.state import EgressState, kernel_state, reverse_path_sysctl
 from orchestrator.gateway.state import Uplink
-from tests.agents.egress_settings import ORDER
 from tests.sim.egress_checker import EgressChecker
 from tests.sim.faults import FaultContext
 from tests.sim.hosts import GatewayHost
 from tests.sim.installation import Installation, pool
+from tests.support.agents.egress_settings import ORDER
 
 TENANTS = (1, 2, 3)
 """Tenant N has the policy team.pN, the VPC vpc-N, the VRF vrfN and the table 1000 + N."""

@@ -30,8 +30,8 @@ from orchestrator.store.port import (
     Unavailable,
     check_txn,
 )
-from tests.contract.store.fake import FakeEtcd
 from tests.sim.virtual_time import NO_PROCESS, VirtualClock, VirtualLoop
+from tests.support.etcd.fake import FakeEtcd
 
 Backup = tuple[int, dict[str, KeyValue], dict[int, tuple[int, float]]]
 """Revision, keys and leases."""

@@ -16,12 +16,12 @@ from orchestrator.edge.controller import EdgePoolController
 from orchestrator.gateway.controller import GatewayPoolController
 from orchestrator.process import process
 from orchestrator.process.state_file import StateFileError
-from tests.agents.fakes import key_of
 from tests.sim.etcd import EtcdLink, SimStore
 from tests.sim.inputs import Probe, SimLanProbe, SimRemovalMonitor, SimRouteEvents
 from tests.sim.invariants import AppliedEpoch
 from tests.sim.machines import Bird, Kernel, Tunnels
 from tests.sim.virtual_time import Process, ProcessState, VirtualClock
+from tests.support.agents.fakes import key_of
 
 RESTART_S = 1.0
 """What systemd waits before it starts a service again."""

@@ -12,9 +12,9 @@ from dataplane.probe.service import CheckResult
 from dataplane.probe.window import ProbeStats
 from fsm.ports import Clock
 from fsm.types import PROBE_SETTLED_AFTER
-from tests.agents.fakes import FakeRemovals
-from tests.agents.node_world import FakeLanProbe
 from tests.sim.virtual_time import current_host
+from tests.support.agents.fakes import FakeRemovals
+from tests.support.agents.node_world import FakeLanProbe
 
 SIGNAL = 10177
 

@@ -16,7 +16,7 @@ from dataplane.diff import AddRoute, Op, ReplaceRoute
 from dataplane.model import Address, KernelState, Link, Route
 from dataplane.wireguard.port import DeviceState, PeerState, PeerUpdate
 from fsm.health import rest
-from tests.agents import fakes
+from tests.support.agents import fakes
 
 MAX_TUNNELS = 8
 

@@ -25,12 +25,12 @@ from orchestrator.gateway import client_evidence, forwards, reply_guard, service
 from orchestrator.gateway.controller import GatewayPoolController
 from orchestrator.leader.loop import LeaderLoop
 from orchestrator.manifests.loader import Intent
-from tests.agents.fakes import key_of
-from tests.agents.node_world import FakeResponder
-from tests.contract.kernel import fakes as kernel
 from tests.sim import clients, inputs, lans, translations, uplinks
 from tests.sim.etcd import SimStore
 from tests.sim.virtual_time import CURRENT, VirtualClock, current_host
+from tests.support.agents.fakes import key_of
+from tests.support.agents.node_world import FakeResponder
+from tests.support.kernel import fakes as kernel
 
 POLL_INTERVAL_S = 0.5
 

@@ -26,12 +26,12 @@ from orchestrator.dns.settings import DnsName, Key, as_text
 from orchestrator.notify.jobs import Result
 from orchestrator.status.edge_snapshot import snapshot_file
 from orchestrator.store.schema.records import decode
-from tests.name_server import NAME, SECRET
 from tests.sim.checker import KEYS, InvariantChecker
 from tests.sim.hosts import OrchestratorHost
 from tests.sim.installation import Installation, pool
 from tests.sim.patches import install_patches
 from tests.sim.virtual_time import current_host
+from tests.support.name_server import NAME, SECRET
 
 POOL_ADDRESS = "192.0.2.1"
 WEB = pool(

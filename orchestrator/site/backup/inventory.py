@@ -1,6 +1,6 @@
 """Every path that bgplb stores or reads on a host, and what a backup does with it.
 
-tests/style/test_inventory.py fails for a path in the source that is missing here.
+tests/unit/style/test_inventory.py fails for a path in the source that is missing here.
 """
 
 from enum import Enum, auto

@@ -7,9 +7,9 @@ from typing import cast
 import pytest
 
 from orchestrator.store.etcd.client import EtcdStore
-from tests.contract.auth.guarded import PRINCIPAL_FLAGS, Login, SecuredEtcd
-from tests.contract.store.cluster import need_etcd
-from tests.pinned import ETCD_TIERS, etcd_program
+from tests.support.etcd.cluster import need_etcd
+from tests.support.etcd.guarded import PRINCIPAL_FLAGS, Login, SecuredEtcd
+from tests.support.pinned import ETCD_TIERS, etcd_program
 
 VARIANTS = [(version, login) for version in ("packaged", "bundled", "newer") for login in ("password", "certificate")]
 Client = Callable[[str], EtcdStore]

@@ -20,8 +20,8 @@ from orchestrator.site.join.protocol import SERVER, JoinRequest
 from orchestrator.site.server import GROUP_FILE, SITE_FILE, group_text, read_server, site_text
 from orchestrator.site.setup.apply import generate
 from orchestrator.site.setup.tokens import create_token
-from tests.contract.auth.joinable_site import HOST, JoinableSite, invoke, revocation_files
-from tests.contract.store.cluster import EtcdCluster, need_etcd
+from tests.support.etcd.cluster import EtcdCluster, need_etcd
+from tests.support.etcd.joinable_site import HOST, JoinableSite, invoke, revocation_files
 
 
 @pytest.fixture(scope="module")

@@ -8,8 +8,8 @@ import pytest
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import StoreError
 from orchestrator.store.schema.keys import Keys
-from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd
-from tests.waiting import eventually
+from tests.support.etcd.guarded import PRINCIPAL_FLAGS, SecuredEtcd
+from tests.support.waiting import eventually
 
 KEYS = Keys()
 USER = "bgplb-orchestrator-orch-1"

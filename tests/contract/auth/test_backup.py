@@ -47,11 +47,11 @@ from orchestrator.store.etcd.login import Credentials
 from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Unavailable
 from orchestrator.store.schema.records import decode, encode
-from tests.compat.backup_samples import ADDRESS, CURRENT
-from tests.contract.auth.joinable_site import HOST, invoke
-from tests.contract.auth.server import cluster_server
-from tests.contract.store.cluster import EtcdCluster, need_etcd
-from tests.pinned import ETCD_TIERS, etcd_program
+from tests.support.backup_samples import ADDRESS, CURRENT
+from tests.support.etcd.cluster import EtcdCluster, need_etcd
+from tests.support.etcd.joinable_site import HOST, invoke
+from tests.support.etcd.server import cluster_server
+from tests.support.pinned import ETCD_TIERS, etcd_program
 
 pytestmark = pytest.mark.root
 SAMPLE = unpack(CURRENT.read_bytes())

@@ -13,7 +13,7 @@ from orchestrator.store.connect import read_tls
 from orchestrator.store.etcd.auth import EtcdAuth
 from orchestrator.store.port import Refused
 from orchestrator.store.schema.keys import Keys
-from tests.contract.auth.guarded import PRINCIPAL_FLAGS, USERS, SecuredEtcd, section_of
+from tests.support.etcd.guarded import PRINCIPAL_FLAGS, USERS, SecuredEtcd, section_of
 
 KEYS = Keys()
 

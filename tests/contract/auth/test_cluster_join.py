@@ -22,10 +22,10 @@ from orchestrator.site.server import SITE_FILE
 from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Refused, StoreError
-from tests.contract.auth.cluster_site import is_refused, new_token, site
-from tests.contract.auth.joinable_site import JoinableSite
-from tests.contract.auth.server import PUBLIC, helm_values
-from tests.contract.auth.server import server as server
+from tests.support.etcd.cluster_site import is_refused, new_token, site
+from tests.support.etcd.joinable_site import JoinableSite
+from tests.support.etcd.server import PUBLIC, helm_values
+from tests.support.etcd.server import server as server
 
 __all__ = ["site"]
 

@@ -11,8 +11,8 @@ from orchestrator.site import install
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.join.protocol import Denied, JoinRequest, Token
 from orchestrator.store.port import Refused
-from tests.contract.auth.joinable_site import JoinableSite
 from tests.contract.auth.joining import server_files, site
+from tests.support.etcd.joinable_site import JoinableSite
 
 __all__ = ["server_files", "site"]
 

@@ -27,11 +27,11 @@ from orchestrator.store.schema.keys import Keys
 from orchestrator.store.session.election import ROLE
 from orchestrator.store.stubs import etcd_pb2 as pb
 from orchestrator.store.stubs import etcd_pb2_grpc as rpc
-from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd
-from tests.waiting import eventually
-from tests.wiring.orchestrators import (
+from tests.support.daemons.orchestrators import (
     OrchestratorProcesses,
 )
+from tests.support.etcd.guarded import PRINCIPAL_FLAGS, SecuredEtcd
+from tests.support.waiting import eventually
 
 KEYS = Keys()
 LIMIT_S = 30.0

@@ -17,9 +17,9 @@ from orchestrator.site import install
 from orchestrator.site.etcd import ca_reload
 from orchestrator.site.host_bundle import File
 from orchestrator.site.join.access import KEYS
-from tests.contract.auth.joinable_site import HOST, JoinableSite
 from tests.contract.auth.joining import server_files, site
-from tests.pinned import unavailable
+from tests.support.etcd.joinable_site import HOST, JoinableSite
+from tests.support.pinned import unavailable
 
 __all__ = ["server_files", "site"]
 

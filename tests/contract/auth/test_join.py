@@ -36,8 +36,8 @@ from orchestrator.site.join.registry import Registry
 from orchestrator.site.server import SITE_FILE
 from orchestrator.site.setup.apply import generate
 from orchestrator.store.port import Refused
-from tests.contract.auth.joinable_site import HOST, JoinableSite
 from tests.contract.auth.joining import server_files, site
+from tests.support.etcd.joinable_site import HOST, JoinableSite
 
 __all__ = ["server_files", "site"]
 

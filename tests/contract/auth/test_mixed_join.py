@@ -20,9 +20,9 @@ from orchestrator.site.join.client import JoinClient
 from orchestrator.site.join.membership import Membership
 from orchestrator.site.join.protocol import Denied
 from orchestrator.site.servers.roster import Entry, Roster, StoredRoster
-from tests.compat import releases
-from tests.contract.auth.joinable_site import HOST
 from tests.contract.auth.joining import request, server_files, server_token, site
+from tests.support import releases
+from tests.support.etcd.joinable_site import HOST
 
 __all__ = ["server_files", "site"]
 pytestmark = pytest.mark.root

@@ -12,9 +12,9 @@ from orchestrator.store.connect import read_credentials
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import StoreError
 from orchestrator.store.session.election import ROLE
-from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd, section_of
 from tests.contract.auth.renewing import KEYS, LIMIT_S, USER, store, wait_until_writable, works
-from tests.contract.store.cluster import need_etcd
+from tests.support.etcd.cluster import need_etcd
+from tests.support.etcd.guarded import PRINCIPAL_FLAGS, SecuredEtcd, section_of
 
 __all__ = ["store"]
 

@@ -11,8 +11,8 @@ from orchestrator.process.clock import BootClock
 from orchestrator.store.connect import open_store
 from orchestrator.store.stubs import etcd_pb2 as pb
 from tests.contract.auth.conftest import guarded
-from tests.contract.auth.guarded import section_of
 from tests.contract.auth.renewing import LIMIT_S, USER, wait_until_writable, works
+from tests.support.etcd.guarded import section_of
 
 
 @pytest.fixture(scope="module")

@@ -10,7 +10,7 @@ from orchestrator.process.clock import BootClock
 from orchestrator.store.port import ModifiedAt, Put
 from orchestrator.store.schema.records import decode, encode
 from tests.contract.auth.conftest import Client
-from tests.contract.auth.guarded import KEYS, OPERATOR, ORCHESTRATOR
+from tests.support.etcd.guarded import KEYS, OPERATOR, ORCHESTRATOR
 
 
 async def test_request_has_a_lease_until_it_is_answered(client: Client) -> None:

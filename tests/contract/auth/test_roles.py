@@ -10,7 +10,7 @@ from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import CreatedAt, Delete, LeaseLost, Put, Refused
 from orchestrator.store.stubs import etcd_pb2 as pb
 from tests.contract.auth.conftest import Client
-from tests.contract.auth.guarded import KEYS, OPERATOR, ORCHESTRATOR, OTHER_ORCHESTRATOR, SecuredEtcd
+from tests.support.etcd.guarded import KEYS, OPERATOR, ORCHESTRATOR, OTHER_ORCHESTRATOR, SecuredEtcd
 
 EDGE, NODE = "bgplb-edge-edge-1", "bgplb-node-gw-a"
 EMPTY_RANGE_END = b"\x12\x00"

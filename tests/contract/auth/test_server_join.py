@@ -17,9 +17,9 @@ from orchestrator.site.join.protocol import Denied, Unreachable
 from orchestrator.site.servers import joining
 from orchestrator.site.servers.roster import KEY, Entry, Roster, StoredRoster
 from orchestrator.store.port import Refused
-from tests.contract.auth.joinable_site import HOST
 from tests.contract.auth.joining import request, server_files, server_token, site
-from tests.contract.store.cluster import free_ports
+from tests.support.etcd.cluster import free_ports
+from tests.support.etcd.joinable_site import HOST
 
 __all__ = ["server_files", "site"]
 

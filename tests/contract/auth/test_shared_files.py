@@ -35,10 +35,10 @@ from orchestrator.site.shared.daemon import SyncDaemon
 from orchestrator.site.shared.transaction import read_ca_key
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Indeterminate, Put, Store
-from tests.contract.auth.joinable_site import invoke
 from tests.contract.auth.joining import server_files
-from tests.contract.store.cluster import EtcdCluster, running
-from tests.waiting import eventually
+from tests.support.etcd.cluster import EtcdCluster, running
+from tests.support.etcd.joinable_site import invoke
+from tests.support.waiting import eventually
 
 __all__ = ["server_files"]
 
@@ -175,7 +175,7 @@ def test_concurrent_commands_get_different_addresses_and_one_pool_for_a_port(ser
 
     script = (
         f"import orchestrator.site.etcd.settings as s; s.CLIENT_PORT = {CLIENT_PORT}\n"
-        "import sys, pathlib; from tests.contract.auth.joinable_site import invoke\n"
+        "import sys, pathlib; from tests.support.etcd.joinable_site import invoke\n"
         "print(flush=True)\n"
         "for line in sys.stdin: print(invoke(pathlib.Path(sys.argv[1]), line)[0])"
     )

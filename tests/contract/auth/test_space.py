@@ -17,12 +17,12 @@ from orchestrator.process.etcd_warnings import EtcdSpace
 from orchestrator.process.host_warnings import HostMonitor
 from orchestrator.store.connect import open_store
 from orchestrator.store.port import Refused
-from tests.cli.fakes import KEYS, InstantClock
-from tests.contract.auth.guarded import PRINCIPAL_FLAGS, SecuredEtcd
-from tests.contract.store.cluster import need_etcd
-from tests.contract.store.compacting_site import MIN_REVISIONS, Site
-from tests.pinned import ETCD_TIERS, etcd_program
-from tests.waiting import eventually
+from tests.support.cli.fakes import KEYS, InstantClock
+from tests.support.etcd.cluster import need_etcd
+from tests.support.etcd.compacting_site import MIN_REVISIONS, Site
+from tests.support.etcd.guarded import PRINCIPAL_FLAGS, SecuredEtcd
+from tests.support.pinned import ETCD_TIERS, etcd_program
+from tests.support.waiting import eventually
 
 USER, QUOTA = "bgplb-orchestrator-orch-1", 8 << 20
 ALL_VERSIONS = [pytest.param(kind, marks=marks) for kind, marks in ETCD_TIERS.items()]

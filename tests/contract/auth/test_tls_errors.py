@@ -10,8 +10,8 @@ import yaml
 
 from orchestrator.store.etcd_faults import tls_fault
 from tests.contract.auth.conftest import guarded
-from tests.contract.auth.guarded import SecuredEtcd, section_of
-from tests.contract.store.cluster import EtcdCluster
+from tests.support.etcd.cluster import EtcdCluster
+from tests.support.etcd.guarded import SecuredEtcd, section_of
 
 USER = "bgplb-operator-alice"
 

@@ -12,7 +12,7 @@ from birdctl.client import BirdClient
 from birdctl.commands import Bird
 from tests.contract.bird.gateways import FakeGateway, Gateway, RealGateway, applier_for, until_seen, until_up
 from tests.contract.bird.pair import GATEWAY_SESSION, PROBES, Pair, missing
-from tests.pinned import unavailable
+from tests.support.pinned import unavailable
 
 
 @pytest.fixture

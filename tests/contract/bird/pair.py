@@ -17,7 +17,7 @@ from typing import Literal
 
 from birdctl.commands import Network
 from birdctl.render import Bfd, BgpSession, EdgeConfig, GatewayConfig, edge_text, gateway_text
-from tests.freezing import freeze
+from tests.support.freezing import freeze
 
 Side = Literal["edge", "gw", "other"]
 

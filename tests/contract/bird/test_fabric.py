@@ -11,7 +11,7 @@ from bgplb_lab.egress.tenants import LOCATOR, ROUTER_NAME, SEGMENTS
 
 from tests.contract.bird.fabric import HOSTS, FabricNetwork
 from tests.contract.bird.pair import START_S, missing
-from tests.pinned import unavailable
+from tests.support.pinned import unavailable
 
 pytestmark = pytest.mark.root
 

@@ -23,7 +23,7 @@ from orchestrator.egress.state import EgressState, kernel_state
 from orchestrator.gateway.state import Uplink
 from tests.contract.bird.fabric import HOSTS, ROUTER, FabricNetwork
 from tests.contract.bird.pair import START_S, missing
-from tests.pinned import unavailable
+from tests.support.pinned import unavailable
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 GATEWAY = "gw-a"

@@ -32,7 +32,7 @@ from tests.contract.bird.pair import (
     Pair,
     Side,
 )
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.root
 WEB = PoolAnnouncement("web-1", (POOL_4, POOL_6), announced=True)

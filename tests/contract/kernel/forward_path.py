@@ -15,8 +15,8 @@ from dataplane.nft.table import Nft
 from fsm.records import PathFault
 from orchestrator.monitor.path.inspector import Inspector
 from orchestrator.monitor.path.layout import Layout
-from tests.contract.kernel.conftest import need, shell
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import need, shell
+from tests.support.waiting import eventually
 
 POOLS = ("192.0.2.0/26", "2001:db8:2::/64")
 SERVICES = ("192.0.2.10", "2001:db8:2::10")

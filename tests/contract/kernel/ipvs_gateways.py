@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.contract.kernel.conftest import inside, ip, socket_in
 from tests.contract.kernel.sync_gateways import PORT, PUBLIC, PUBLIC_IPV6, Gateways, two_gateways
-from tests.waiting import until
+from tests.support.kernel.namespaces import inside, ip, socket_in
+from tests.support.waiting import until
 
 SESSION_ADDRESSES = (PUBLIC, PUBLIC_IPV6)
 POOL = ("192.0.2.0/26", "2001:db8:2::/64")

@@ -31,10 +31,10 @@ from orchestrator.edge.port_mappings import PortMappings
 from orchestrator.edge.resets import LostFlows
 from orchestrator.edge.spread import ClientSpreader
 from orchestrator.edge.state import EdgeState
-from tests.agents.edge_world import EdgeWorld
-from tests.agents.fakes import group
-from tests.contract.kernel.conftest import as_own_namespace, need, shell, socket_in, unique
-from tests.waiting import eventually
+from tests.support.agents.edge_world import EdgeWorld
+from tests.support.agents.fakes import group
+from tests.support.kernel.namespaces import as_own_namespace, need, shell, socket_in, unique
+from tests.support.waiting import eventually
 
 GATEWAYS = ("a", "b", "c")
 PREFIXES = ("192.0.2.0/29", "2001:db8:2::/125")

@@ -3,7 +3,7 @@
 import socket
 
 from dataplane.nft.pod_outbound import PodGroup
-from tests.contract.kernel.conftest import inside, ip, socket_in
+from tests.support.kernel.namespaces import inside, ip, socket_in
 
 ADDRESSES = {
     4: ("10.244.3.{}", "10.10.0.{}", "10.0.1.{}", "198.51.100.{}", 24),

@@ -14,7 +14,7 @@ from fsm.records.forwarding import CHECK_INTERVAL_S, Forward
 from orchestrator.gateway.client_evidence import ClientEvidence, read_activity, read_waiting
 from orchestrator.gateway.service_checks import CheckContext, ForwardCheck, ServiceChecks
 from tests.contract.kernel.forward_path import SERVICES, ForwardPath
-from tests.contract.store.clocks import VirtualClock
+from tests.support.etcd.clocks import VirtualClock
 
 PUBLIC, POD, GATEWAY = SERVICES[0], "10.10.0.2", "10.10.0.1"
 PACKAGES = (

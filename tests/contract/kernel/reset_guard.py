@@ -2,7 +2,7 @@
 
 from dataplane.kernel import LinuxKernel
 from dataplane.model import TABLE_MAIN, KernelState
-from tests.contract.kernel.conftest import converge
+from tests.support.kernel.namespaces import converge
 
 
 async def install(edge, rules):

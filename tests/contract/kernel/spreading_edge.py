@@ -18,10 +18,10 @@ from orchestrator.edge.spread import spread_state
 from orchestrator.edge.state import EdgeState, steering_route
 from orchestrator.monitor.path.inspector import Inspector
 from orchestrator.monitor.path.layout import edge_layout
-from tests.contract.kernel.conftest import converge, need, shell, socket_in
 from tests.contract.kernel.forward_path import POOLS, SERVICES, SYSCTLS
-from tests.fsm.fencing import accept
-from tests.waiting import eventually
+from tests.support.fsm.fencing import accept
+from tests.support.kernel.namespaces import converge, need, shell, socket_in
+from tests.support.waiting import eventually
 
 CONFIG = EdgeAgentConfig.model_construct(name="edge")
 TUNNELS = tuple(

@@ -25,8 +25,8 @@ from dataplane.sync.control import CONFIG_FILE, STATUS_FILE, SyncConfig
 from dataplane.sync.mesh import TlsIdentity
 from dataplane.wireguard.keys import ensure_private_key
 from fsm.records import SyncPeer
-from tests.contract.kernel.conftest import inside, ip, need
-from tests.waiting import until
+from tests.support.kernel.namespaces import inside, ip, need
+from tests.support.waiting import until
 
 PUBLIC, PUBLIC_IPV6 = "192.0.2.200", "2001:db8:2:ff::1"
 SERVER, SERVER_IPV6, PORT = "198.51.100.10", "2001:db8:51::10", 9000

@@ -14,8 +14,8 @@ from fsm.records.backends import DeviceRuling
 from fsm.records.forwarding import Forward
 from orchestrator.gateway.backend_devices import BackendDevices, Gateway, KnownDevices
 from orchestrator.process import state_file
-from tests.contract.kernel.conftest import need, shell, socket_in, unique
-from tests.contract.kernel.refusing_nft import refusing_nft
+from tests.support.kernel.namespaces import need, shell, socket_in, unique
+from tests.support.kernel.refusing_nft import refusing_nft
 
 NAS, PRINTER, ROUTER = "00:00:5e:00:53:01", "00:00:5e:00:53:02", "00:00:5e:00:53:03"
 RANDOM, OTHER_RANDOM = "9a:00:5e:00:53:11", "d2:00:5e:00:53:12"

@@ -17,7 +17,7 @@ from fsm.records.forwarding import Forward
 from orchestrator.gateway.client_evidence import read_activity, read_closed_ports, read_waiting
 from orchestrator.gateway.session_audit import SessionAudit
 from tests.contract.kernel.forward_path import SERVICES, forward_path
-from tests.contract.store.clocks import VirtualClock
+from tests.support.etcd.clocks import VirtualClock
 
 PODS = "10.10.0.2", "fd10::2"
 pytestmark = pytest.mark.parametrize(("public", "pod"), list(zip(SERVICES, PODS, strict=True)), ids=["ipv4", "ipv6"])

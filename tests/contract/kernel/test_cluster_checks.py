@@ -20,8 +20,8 @@ from orchestrator.agent.problems import Problems
 from orchestrator.gateway import cluster as cluster_checks
 from orchestrator.gateway.cluster import ClusterChecks
 from orchestrator.process.clock import BootClock
-from tests.contract.kernel.conftest import inside, ip, need
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import inside, ip, need
+from tests.support.waiting import eventually
 
 PODS = (PodTarget("10.244.0.3", "worker", 8080), PodTarget("fd10:244::3", "worker", 8080))
 ADDRESSES = tuple(pod.address for pod in PODS)

@@ -6,10 +6,10 @@ from dataplane.probe import connect as connect_probe
 from dataplane.probe.connect import ConnectProbe
 from dataplane.probe.prober import Prober
 from orchestrator.process.clock import BootClock
-from tests.contract.kernel.conftest import inside
-from tests.contract.kernel.tunnel_path import FROM_TO, MTU, TunnelPath, wait_for_handshake
-from tests.contract.kernel.tunnel_path import path as path
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import inside
+from tests.support.kernel.tunnel_path import FROM_TO, MTU, TunnelPath, wait_for_handshake
+from tests.support.kernel.tunnel_path import path as path
+from tests.support.waiting import eventually
 
 FIREWALL = """
 table inet firewall {{

@@ -13,9 +13,9 @@ from dataplane.host.namespace import in_namespace
 from dataplane.sync.control import SyncConfig, SyncStatus
 from dataplane.sync.replication import Replicator
 from orchestrator.process.clock import BootClock
-from tests.contract.kernel.conftest import inside
-from tests.dataplane.connections import connection
-from tests.waiting import eventually
+from tests.support.kernel.connections import connection
+from tests.support.kernel.namespaces import inside
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.root
 

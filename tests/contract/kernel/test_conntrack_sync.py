@@ -22,11 +22,11 @@ from dataplane.sync.mesh import TlsIdentity
 from dataplane.sync.session import FRAME, Frame
 from dataplane.wireguard.keys import PrivateKey
 from fsm.records import SyncPeer
-from tests.compat import releases
-from tests.contract.kernel.conftest import inside, ip
 from tests.contract.kernel.sync_gateways import PORT, PUBLIC, Gateways, two_gateways
-from tests.dataplane.connections import connection
-from tests.waiting import eventually, until
+from tests.support import releases
+from tests.support.kernel.connections import connection
+from tests.support.kernel.namespaces import inside, ip
+from tests.support.waiting import eventually, until
 
 pytestmark = pytest.mark.root
 

@@ -11,10 +11,10 @@ import pytest
 from dataplane.conntrack.table import Table
 from dataplane.conntrack.wire import AGE_LIVE, TCP
 from dataplane.host.namespace import in_namespace
-from tests.contract.kernel.conftest import inside
 from tests.contract.kernel.sync_gateways import Gateways, two_gateways
-from tests.dataplane.connections import connection
-from tests.waiting import until
+from tests.support.kernel.connections import connection
+from tests.support.kernel.namespaces import inside
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.chaos]
 ENTRIES = 100_000

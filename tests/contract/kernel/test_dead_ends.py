@@ -15,10 +15,10 @@ from dataplane.probe.responder import ProbeNamespace
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.gateway import state as node_state
 from orchestrator.gateway.state import NodeState
-from tests.agents.fakes import make_tunnel_config
-from tests.agents.node_world import node_pool
-from tests.contract.kernel.conftest import converge, inside, ip, need, socket_in
-from tests.waiting import eventually
+from tests.support.agents.fakes import make_tunnel_config
+from tests.support.agents.node_world import node_pool
+from tests.support.kernel.namespaces import converge, inside, ip, need, socket_in
+from tests.support.waiting import eventually
 
 POOLS = ("192.0.2.0/26", "2001:db8:2::/64")
 POD = {4: "10.244.1.10", 6: "fd10:244:1::10"}

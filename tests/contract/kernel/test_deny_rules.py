@@ -14,8 +14,8 @@ from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.doctor.conflicts import check_docker_order
 from orchestrator.site.setup.firewall_rules import commands_to_open
 from tests.contract.kernel.forward_path import SERVICES, forward_path
-from tests.docs.pages import read_page
-from tests.pinned import unavailable
+from tests.support.pinned import unavailable
+from tests.support.repository.pages import read_page
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 ALLOWED, DENIED, POOL = "198.51.100.2", "198.51.100.3", "10.79.0.1"

@@ -8,9 +8,9 @@ import pytest
 from fsm.records import Plan
 from fsm.records.finishing import DetourTerms
 from orchestrator.edge import keeper, lost_syns
-from tests.agents.edge_world import die
 from tests.contract.kernel.moving_site import KINDS, OTHER_PORT, ask, hosts, site
-from tests.waiting import eventually
+from tests.support.agents.edge_world import die
+from tests.support.waiting import eventually
 
 __all__ = ["hosts", "site"]
 pytestmark = [pytest.mark.root, pytest.mark.system]

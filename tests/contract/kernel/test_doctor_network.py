@@ -9,8 +9,8 @@ from orchestrator.cli.verify.command import warn_if_inside
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.config.sections import Etcd
 from orchestrator.doctor import network
-from tests.contract.kernel.conftest import inside, ip, need, wire
-from tests.contract.kernel.tunnel_path import tunnel_path, wait_for_handshake
+from tests.support.kernel.namespaces import inside, ip, need, wire
+from tests.support.kernel.tunnel_path import tunnel_path, wait_for_handshake
 
 
 @pytest.mark.root

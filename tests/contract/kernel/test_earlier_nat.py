@@ -4,7 +4,7 @@ import pytest
 
 from dataplane.firewall.earlier_nat import EarlierNat
 from fsm.records.forwarding import PortMapping
-from tests.contract.kernel.conftest import need, shell
+from tests.support.kernel.namespaces import need, shell
 
 WEB = PortMapping("", "tcp", 443, 443, "10.79.0.1")
 DNAT = "tcp dport 443 dnat to 172.17.0.2"

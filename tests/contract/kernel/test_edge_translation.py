@@ -6,8 +6,8 @@ import pytest
 
 from dataplane.nft.forwarding import mapping_rules
 from fsm.records.forwarding import MAX_ALLOWED
-from tests.contract.kernel.conftest import shell
 from tests.contract.kernel.translating_edge import TCP, UDP, passes, seen_as, site
+from tests.support.kernel.namespaces import shell
 
 __all__ = ["site"]
 

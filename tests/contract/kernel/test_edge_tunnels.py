@@ -10,10 +10,10 @@ from dataplane.wireguard.keys import ensure_private_key, parking_key
 from dataplane.wireguard.port import PeerUpdate
 from orchestrator.config.edge_agent import EdgeAgentConfig
 from orchestrator.edge.tunnels import RESET_AFTER_S, Tunnels
-from tests.agents.fakes import make_tunnel_config
-from tests.contract.kernel.conftest import ip, socket_in
 from tests.contract.kernel.wireguard_devices import POOL, subject
-from tests.wireguard_handshake import is_answered
+from tests.support.agents.fakes import make_tunnel_config
+from tests.support.kernel.namespaces import ip, socket_in
+from tests.support.wireguard_handshake import is_answered
 
 __all__ = ["subject"]
 

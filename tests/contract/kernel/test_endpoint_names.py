@@ -17,8 +17,8 @@ from dataplane.wireguard.port import PeerState, PeerUpdate, WireGuard
 from dataplane.wireguard.resolver import without_name
 from dataplane.wireguard.userspace import UserspaceWireGuard
 from orchestrator.gateway.tunnels import TunnelResetter
-from tests.contract.kernel.conftest import ip, need, unique
-from tests.dns import Dns, private_dns
+from tests.support.dns import Dns, private_dns
+from tests.support.kernel.namespaces import ip, need, unique
 
 NAME, PORT = "edge.example", 51820
 EDGE, EDGE_IPV6, UNUSED = "203.0.113.1", "2001:db8::1", "203.0.113.9"

@@ -15,8 +15,8 @@ from dataplane.errors import KernelRefused
 from dataplane.model import Address, Link, Route
 from dataplane.netlink.events import REPLACED_WITHIN_S, RouteChange, RouteEvents
 from dataplane.netlink.netlink import Netlink
-from tests.contract.kernel.conftest import inside, ip
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import inside, ip
+from tests.support.waiting import eventually
 
 TABLE = 10177
 PREFIX = "10.78.0.1/32"

@@ -1,6 +1,6 @@
 """The rules of `--open-firewall` for egress are accepted by real firewalls, recognised again, and removed.
 
-tests/egress/test_manual.py sends tenants' traffic through them.
+tests/e2e/send_egress/test_manual.py sends tenants' traffic through them.
 """
 
 import shlex
@@ -14,8 +14,8 @@ from dataplane.firewall.openings import EGRESS_PROBES, fabric_traffic
 from orchestrator.config.egress import Egress
 from orchestrator.doctor.finding import Severity
 from orchestrator.doctor.host import check_fabric_firewall
-from tests.contract.kernel.conftest import inside
-from tests.pinned import unavailable
+from tests.support.kernel.namespaces import inside
+from tests.support.pinned import unavailable
 
 pytestmark = pytest.mark.root
 EGRESS = Egress(interface="fab0", router="2001:db8:f0::1", segments="2001:db8:5000::/36", locator="2001:db8:500a::/48")

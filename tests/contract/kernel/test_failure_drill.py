@@ -6,7 +6,7 @@ import time
 
 from dataplane.host.programs import run
 from dataplane.nft.silence import _DELETE_TABLE, ruleset
-from tests.contract.kernel.conftest import inside, ip, need, wire
+from tests.support.kernel.namespaces import inside, ip, need, wire
 
 SEND_SCRIPT = "import socket, sys; s = socket.socket(); s.settimeout(0.3); print(s.connect_ex((sys.argv[1], 9)))"
 """A port that nobody listens at is refused at once by a machine that can be reached."""

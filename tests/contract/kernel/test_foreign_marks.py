@@ -10,7 +10,7 @@ from dataplane.kernel import LinuxKernel
 from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.rules import GatewayRules, MarkedTunnel
 from orchestrator.gateway.preconditions import check_foreign_marks
-from tests.contract.kernel.conftest import ip, need
+from tests.support.kernel.namespaces import ip, need
 
 MARK, MASK, DEVICE = 0x0100_0000, 0xFF00_0000, "bgplb-e0"
 OURS = MarkUsage(frozenset({MARK}), MASK, frozenset({DEVICE}))

@@ -12,8 +12,6 @@ from dataplane.sync import liveness
 from fsm.records import EdgePool, Plan
 from fsm.records.finishing import FormerOwner, PoolPorts
 from orchestrator.edge import keeper
-from tests.agents.edge_world import die
-from tests.contract.kernel.conftest import socket_in
 from tests.contract.kernel.moving_site import (
     CLIENTS,
     KINDS,
@@ -26,7 +24,9 @@ from tests.contract.kernel.moving_site import (
     hosts,
     site,
 )
-from tests.waiting import eventually
+from tests.support.agents.edge_world import die
+from tests.support.kernel.namespaces import socket_in
+from tests.support.waiting import eventually
 
 __all__ = ["hosts", "site"]
 pytestmark = [pytest.mark.root, pytest.mark.system]

@@ -17,10 +17,10 @@ from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.edge.loop_guard import LoopGuard
 from orchestrator.monitor.path.layout import Layout
 from orchestrator.monitor.path.traffic import QUIET_ROUNDS
-from tests.contract.kernel.conftest import inside, socket_in
 from tests.contract.kernel.forward_path import POOLS, SERVICES, SYSCTLS, forward_path
 from tests.contract.kernel.forward_path import site as site
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import inside, socket_in
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.root
 both_hosts = pytest.mark.parametrize("host", ["edge", "gateway"])

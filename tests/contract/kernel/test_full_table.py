@@ -9,7 +9,7 @@ from dataplane.model import ROUTE_PROTOCOL, TABLE_MAIN
 from dataplane.netlink import own_routes
 from dataplane.netlink.events import RouteEvents
 from dataplane.netlink.reader import RtnetlinkReader
-from tests.contract.kernel.conftest import shell
+from tests.support.kernel.namespaces import shell
 
 pytestmark = pytest.mark.root
 SETUP = """ip link add one type veth peer name two; ip link set one up; ip link set two up

@@ -17,7 +17,7 @@ from orchestrator.site import address_plan, install
 from orchestrator.site.gateway_lists import set_tunnel, valid_manifests
 from orchestrator.site.host_bundle import File
 from orchestrator.site.local_settings import with_local_settings
-from tests.contract.kernel.conftest import ip, wire
+from tests.support.kernel.namespaces import ip, wire
 
 TUNNEL = Tunnel("edge", 0, "", "192.0.2.1", 51820, "10.77.0.0", "10.77.0.1", "10.78.0.1", 64512, 64513)
 MANIFEST = f"""apiVersion: {GROUP}/v1alpha1  # mine

@@ -1,7 +1,7 @@
 """Which of a real kernel's networks a prefix overlaps."""
 
 from dataplane.host.networks import host_networks, overlapping
-from tests.contract.kernel.conftest import ip, wire
+from tests.support.kernel.namespaces import ip, wire
 
 
 def test_host_networks_exclude_default_routes_and_our_own_devices(namespace):

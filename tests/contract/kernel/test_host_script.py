@@ -1,4 +1,4 @@
-"""The script of `bgplb expose routes` on the kernel. Packets are tested in tests/lab/test_lab_routed_hosts.py."""
+"""The script of `bgplb expose routes` on the kernel. Packets are tested in tests/e2e/serve_lan_hosts/test_routed_hosts.py."""
 
 import subprocess
 from contextlib import closing
@@ -12,11 +12,11 @@ from fsm.records.outbound import Outbound, SourceNat
 from orchestrator.expose.host_program import file_name
 from orchestrator.expose.host_routes import host_routes
 from orchestrator.expose.host_script import script
-from tests.contract.kernel.routed_site import in_folder
-from tests.pinned import pinned
-from tests.trust.small_internet import NetworkNamespace
-from tests.unpacked import Unpacked
-from tests.wiring.box import need
+from tests.support.daemons.box import need
+from tests.support.kernel.routed_site import in_folder
+from tests.support.pinned import pinned
+from tests.support.sites.small_internet import NetworkNamespace
+from tests.support.unpacked import Unpacked
 
 pytestmark = pytest.mark.root
 

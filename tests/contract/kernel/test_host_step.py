@@ -16,9 +16,9 @@ from orchestrator.expose import host_script
 from orchestrator.expose.host_program import file_name
 from orchestrator.expose.host_routes import host_routes
 from orchestrator.expose.sessions import NextHops
-from tests.contract.kernel.conftest import inside, need
-from tests.contract.kernel.routed_site import RoutedSite, in_folder, is_dropped, script_of_release, source_of
-from tests.pinned import pinned
+from tests.support.kernel.namespaces import inside, need
+from tests.support.kernel.routed_site import RoutedSite, in_folder, is_dropped, script_of_release, source_of
+from tests.support.pinned import pinned
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 GROUP = EdgeGatewaySpec("g", (EdgeSpec("e", "203.0.113.10", 65000),), (), 65001)
@@ -281,7 +281,7 @@ def test_the_line_runs_the_script_and_a_damaged_copy_runs_nothing(site, monkeypa
 
 
 async def test_a_hiding_port_serves_clients_without_the_step(site, monkeypatch):
-    monkeypatch.setattr("tests.contract.kernel.routed_site.return_route_rules", lambda direct, *_: hiding_rules(direct))
+    monkeypatch.setattr("tests.support.kernel.routed_site.return_route_rules", lambda direct, *_: hiding_rules(direct))
     await site.apply()
     client, accepted = site.connect(443)
     assert works(client, accepted) and site.leaked() == 0

@@ -22,8 +22,8 @@ from dataplane.nft.rules import GatewayRules, MarkedTunnel, joined
 from dataplane.sync.control import FlowFilter, SyncConfig
 from fsm.numbers import NftTable, RulePriority
 from orchestrator.gateway.hosted_services import HostedServices
-from tests.contract.kernel.conftest import converge, need
-from tests.contract.kernel.routed_site import TABLE, RoutedSite, source_of
+from tests.support.kernel.namespaces import converge, need
+from tests.support.kernel.routed_site import TABLE, RoutedSite, source_of
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 HOPS = {4: "247.1.2.3", 6: "fd62:6770:6c62:3::7"}

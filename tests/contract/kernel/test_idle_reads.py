@@ -18,10 +18,10 @@ from dataplane.nft.path_table import Handshakes
 from dataplane.nft.table import Nft
 from fsm.records.forwarding import PortMapping
 from orchestrator.edge import port_mappings
-from tests.agents.edge_world import EdgeWorld
-from tests.cli.fakes import InstantClock
-from tests.contract.kernel.conftest import inside, ip, need
-from tests.waiting import eventually
+from tests.support.agents.edge_world import EdgeWorld
+from tests.support.cli.fakes import InstantClock
+from tests.support.kernel.namespaces import inside, ip, need
+from tests.support.waiting import eventually
 
 CHANGES = (
     "address add 192.0.2.1/24 dev one",

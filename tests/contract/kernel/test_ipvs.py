@@ -13,10 +13,10 @@ from dataplane.host.ipvs import untracked_addresses
 from dataplane.host.namespace import in_namespace
 from dataplane.host.sysctl import IPVS_REROUTE
 from dataplane.model import KernelState
-from tests.contract.kernel.conftest import converge, ip
 from tests.contract.kernel.ipvs_gateways import ipvsadm
-from tests.contract.kernel.tunnel_path import FROM_TO, TunnelPath, wait_for_handshake
-from tests.contract.kernel.tunnel_path import path as path
+from tests.support.kernel.namespaces import converge, ip
+from tests.support.kernel.tunnel_path import FROM_TO, TunnelPath, wait_for_handshake
+from tests.support.kernel.tunnel_path import path as path
 
 SERVICE = {4: "192.0.2.10", 6: "2001:db8:2::10"}
 PORT = 7

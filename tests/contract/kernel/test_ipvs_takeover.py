@@ -10,7 +10,6 @@ import pytest
 
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.table import Nft
-from tests.contract.kernel.conftest import inside, ip
 from tests.contract.kernel.ipvs_gateways import (
     BACKEND_PORT,
     NODES,
@@ -24,7 +23,8 @@ from tests.contract.kernel.ipvs_gateways import (
     working,
 )
 from tests.contract.kernel.sync_gateways import PORT, SERVER, SERVER_IPV6, Gateways
-from tests.waiting import until
+from tests.support.kernel.namespaces import inside, ip
+from tests.support.waiting import until
 
 __all__ = ["gateways"]
 

@@ -10,8 +10,8 @@ from dataplane.errors import Conflict, KernelError, KernelRefused
 from dataplane.kernel import LinuxKernel
 from dataplane.model import Address, KernelState, Link, Route, Rule
 from dataplane.nft.rules import EdgeRules
-from tests.contract.kernel.conftest import converge, inside, ip, need
-from tests.contract.kernel.fakes import FakeKernel
+from tests.support.kernel.fakes import FakeKernel
+from tests.support.kernel.namespaces import converge, inside, ip, need
 
 TABLES = [254, 10077, 10177]
 FORWARDING = "net.ipv4.ip_forward"

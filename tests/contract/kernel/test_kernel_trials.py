@@ -23,9 +23,9 @@ from orchestrator.doctor.finding import Severity
 from orchestrator.doctor.host import check_kernel
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.preflight import check_agents_kernel, check_node_kernel
-from tests.contract.kernel import feature_oracle
-from tests.contract.kernel.conftest import need
-from tests.contract.kernel.refusing_nft import refusing_nft
+from tests.support.kernel import feature_oracle
+from tests.support.kernel.namespaces import need
+from tests.support.kernel.refusing_nft import refusing_nft
 
 FABRIC = {
     "interface": "eth1",

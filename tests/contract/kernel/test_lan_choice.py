@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from dataplane.host.namespace import in_namespace
-from tests.contract.kernel.conftest import inside, ip, need
+from tests.support.kernel.namespaces import inside, ip, need
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 

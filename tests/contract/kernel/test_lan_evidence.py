@@ -8,8 +8,8 @@ import pytest
 from dataplane.host.namespace import in_namespace
 from dataplane.netlink.surroundings import LanSurroundings, Surroundings
 from dataplane.probe.beacons import Beacons
-from tests.contract.kernel.conftest import inside, ip
-from tests.waiting import until
+from tests.support.kernel.namespaces import inside, ip
+from tests.support.waiting import until
 
 SURVEY, MAC = "0123456789abcdef", "02:00:00:00:00:02"
 PREFIXES = {4: "10.10.0.", 6: "fd10::"}

@@ -11,8 +11,8 @@ import pytest
 from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.lan import LanProbe
 from orchestrator.process.clock import BootClock
-from tests.contract.kernel.conftest import ip
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import ip
+from tests.support.waiting import eventually
 
 NEAR, OTHER, ABSENT = "10.10.0.2", "fd10::2", "10.10.0.9"
 

@@ -20,11 +20,11 @@ from fsm.records.outbound import SourceNat
 from orchestrator.edge.leak_guard import leak_guard
 from orchestrator.edge.port_mappings import PortMappings
 from orchestrator.edge.state import EdgeState
-from tests.agents.edge_world import EdgeWorld
-from tests.agents.fakes import make_tunnel_config
-from tests.contract.kernel.conftest import shell
 from tests.contract.kernel.router import Router, udp
 from tests.contract.kernel.translating_edge import TCP, UDP, host, passes, seen_as, site
+from tests.support.agents.edge_world import EdgeWorld
+from tests.support.agents.fakes import make_tunnel_config
+from tests.support.kernel.namespaces import shell
 
 __all__ = ["site"]
 SINK = 10077

@@ -13,8 +13,8 @@ from dataplane.host.namespace import in_namespace
 from dataplane.model import Address
 from dataplane.netlink.netlink import Netlink
 from orchestrator.gateway.self_fencing import EXPIRY_LAG_S, MARGIN_S
-from tests.contract.kernel.conftest import inside, ip, need, wire
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import inside, ip, need, wire
+from tests.support.waiting import eventually
 
 LEASED = Address("tunnel0", "10.77.0.1/31")
 PERMANENT = Address("tunnel0", "10.77.0.254/32")

@@ -23,10 +23,10 @@ from dataplane.wireguard.userspace import UserspaceWireGuard
 from fsm.health.lines import FLOWS, address_of
 from orchestrator.agent.tunnel_ends import probe_source
 from orchestrator.gateway.lines import LineChanges
-from tests.agents.fakes import make_tunnel_config
-from tests.contract.kernel.conftest import inside, need
 from tests.contract.kernel.tunnel_hosts import Host, configure, nft
-from tests.waiting import eventually
+from tests.support.agents.fakes import make_tunnel_config
+from tests.support.kernel.namespaces import inside, need
+from tests.support.waiting import eventually
 
 TUNNEL = make_tunnel_config("edge", "edge-1").tunnels[0]
 MOVED = "tunnel moved to the line of new flows"

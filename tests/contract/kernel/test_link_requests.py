@@ -9,7 +9,7 @@ from dataplane.diff import AddAddress, DeleteAddress, SetLink
 from dataplane.errors import KernelRefused
 from dataplane.model import ROUTE_PROTOCOL, Address, Link
 from dataplane.netlink.netlink import Netlink
-from tests.contract.kernel.conftest import ip
+from tests.support.kernel.namespaces import ip
 
 pytestmark = pytest.mark.root
 

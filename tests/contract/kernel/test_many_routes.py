@@ -8,7 +8,7 @@ from dataplane.diff import AddRoute, DeleteRoute, ReplaceRoute
 from dataplane.errors import Conflict, KernelRefused
 from dataplane.model import TABLE_MAIN, Route
 from dataplane.netlink.netlink import Netlink
-from tests.contract.kernel.conftest import ip, need, wire
+from tests.support.kernel.namespaces import ip, need, wire
 
 PREFIXES = [f"198.18.{n // 256}.{n % 256}/32" for n in range(900)]
 PREFIXES += [f"2001:db8:{n:x}::/64" for n in range(1, 101)]

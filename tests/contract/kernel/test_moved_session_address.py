@@ -8,7 +8,6 @@ import pytest
 
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.table import Nft
-from tests.contract.kernel.conftest import inside, ip
 from tests.contract.kernel.ipvs_gateways import (
     BACKEND_PORT,
     NODES,
@@ -21,6 +20,7 @@ from tests.contract.kernel.ipvs_gateways import (
     working,
 )
 from tests.contract.kernel.sync_gateways import PORT, SERVER, SERVER_IPV6, two_gateways
+from tests.support.kernel.namespaces import inside, ip
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 

@@ -9,7 +9,7 @@ from dataplane.firewall.evaluation import Firewall, Packets
 from dataplane.nft.path_table import Handshakes
 from dataplane.nft.set_members import SetMembers
 from fsm.overlap import span
-from tests.contract.kernel.conftest import inside, need
+from tests.support.kernel.namespaces import inside, need
 
 pytestmark = pytest.mark.root
 

@@ -9,9 +9,9 @@ from dataplane.nft.pod_outbound import Hold
 from orchestrator.agent.worker import WorkerPods
 from orchestrator.kube.services.new_pods import node_pods
 from orchestrator.kube.services.service import Served
-from tests.contract.kernel.conftest import inside, ip, need
 from tests.contract.kernel.pod_on_node import PodOnNode, received
-from tests.kubernetes.outbound_objects import pod, service
+from tests.support.kernel.namespaces import inside, ip, need
+from tests.support.kubernetes.outbound_objects import pod, service
 
 WEB = {"app": "web"}
 

@@ -9,7 +9,7 @@ from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.path_table import Handshakes
 from dataplane.nft.rules import chain, joined, regular_chains, rules, ruleset_of
 from dataplane.nft.table import Nft
-from tests.contract.kernel.conftest import as_own_namespace, inside, need
+from tests.support.kernel.namespaces import as_own_namespace, inside, need
 
 RULESET = ruleset_of([chain("input", "filter", "input", 0)], rules("input", [[{"accept": None}]]))
 

@@ -13,10 +13,10 @@ from dataplane.nft.features import CT, CT_COUNT, CT_MARK, FEATURES, FIB, JHASH, 
 from dataplane.nft.rules import transaction
 from dataplane.nft.spread import spread_rules
 from dataplane.probe.responder import ProbeNamespace
-from tests.contract.kernel import nft_samples
-from tests.contract.kernel.conftest import inside, need
-from tests.contract.kernel.refusing_nft import refusing_nft
-from tests.pinned import pinned
+from tests.support.kernel import nft_samples
+from tests.support.kernel.namespaces import inside, need
+from tests.support.kernel.refusing_nft import refusing_nft
+from tests.support.pinned import pinned
 
 BUILT_IN = {"bitwise", "byteorder", "cmp", "dynset", "exthdr", "immediate", "lookup", "meta", "payload", "range", "rt"}
 """The expressions that are part of nf_tables itself, as `nft --debug=netlink` names them."""

@@ -26,10 +26,10 @@ from fsm.records.finishing import PoolPorts
 from fsm.records.forwarding import Forward
 from orchestrator.doctor.network import check_unreadable_rules
 from orchestrator.migrations import drill_table
-from tests.contract.kernel import nft_samples
-from tests.contract.kernel.conftest import inside
-from tests.pinned import pinned
-from tests.style.sources import REPOSITORY
+from tests.support.kernel import nft_samples
+from tests.support.kernel.namespaces import inside
+from tests.support.pinned import pinned
+from tests.support.repository.sources import REPOSITORY
 
 OLD, NEW = "nft12", "nft13"
 NEWER_SET = "add table inet {0}; add set inet {0} banned {{ type ipv4_addr; }}"

@@ -26,10 +26,10 @@ from orchestrator.edge.state import EdgeState
 from orchestrator.gateway import outside_probes
 from orchestrator.gateway.outside_probes import OutsideProbes
 from orchestrator.process.clock import BootClock
-from tests.agents.fakes import make_tunnel_config
-from tests.contract.kernel.conftest import inside, need, socket_in
 from tests.contract.kernel.tunnel_hosts import Host, configure, nft
-from tests.waiting import eventually
+from tests.support.agents.fakes import make_tunnel_config
+from tests.support.kernel.namespaces import inside, need, socket_in
+from tests.support.waiting import eventually
 
 PUBLIC, PUBLIC_IPV6, EXTRA, CLIENT = "203.0.113.10", "2001:db8:113::10", "203.0.113.11", "198.51.100.2"
 TUNNEL = replace(make_tunnel_config("edge", "edge-1").tunnels[0], endpoint=PUBLIC)

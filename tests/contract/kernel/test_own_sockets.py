@@ -15,9 +15,9 @@ from orchestrator.client.errors import BgplbError
 from orchestrator.edge.usage import NatRules, Networks, read_usage
 from orchestrator.expose import server
 from orchestrator.site import local_network
-from tests.cli.fakes import InstantClock
 from tests.contract.kernel.listed_edge import at
 from tests.contract.kernel.router import Router, tcp, udp
+from tests.support.cli.fakes import InstantClock
 
 __all__ = ["at"]
 

@@ -38,9 +38,9 @@ from orchestrator.gateway.drill import Drill
 from orchestrator.manifests.list_files import parse_ranges
 from orchestrator.monitor.path.inspector import Inspector
 from orchestrator.monitor.path.layout import Layout
-from tests.contract.kernel.conftest import inside, need
-from tests.contract.kernel.refusing_nft import refusing_nft
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import inside, need
+from tests.support.kernel.refusing_nft import refusing_nft
+from tests.support.waiting import eventually
 
 CLOCK = SimpleNamespace(now=lambda: 0.0, sleep=lambda _: asyncio.sleep(0))
 PORT = PortMapping("", "tcp", 22, 22, "10.79.0.1")
@@ -144,7 +144,7 @@ def path(namespace):
 
 
 def fragments(namespace):
-    """The rest of `Fragmenter` needs a responder and a qdisc: tests/cni/test_reply_mtu.py repairs the whole."""
+    """The rest of `Fragmenter` needs a responder and a qdisc: tests/contract/cni/test_reply_mtu.py repairs the whole."""
     table, responder = OwnedTable(f"netdev {NftTable.FRAGMENTS}", namespace), ProbeNamespace(host_device="lo")
     return lambda n: table.ensure(host_table(TunnelLimit("lo", "10.77.0.0", n, 1280), responder, 1, 1) if n else None)
 

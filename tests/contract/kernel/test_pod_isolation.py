@@ -1,4 +1,4 @@
-"""The unit that a compute pod leaves on its node. tests/packages/test_no_router.py boots a host with it."""
+"""The unit that a compute pod leaves on its node. tests/e2e/install/test_no_router.py boots a host with it."""
 
 import re
 import shutil
@@ -8,7 +8,7 @@ from structlog.testing import capture_logs
 
 from orchestrator.config.pod import NodeFiles
 from orchestrator.daemons import pod_isolation
-from tests.contract.kernel.conftest import inside, ip, shell
+from tests.support.kernel.namespaces import inside, ip, shell
 
 
 @pytest.fixture

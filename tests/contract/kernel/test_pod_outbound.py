@@ -13,8 +13,8 @@ from dataplane.nft.pod_outbound import PodGroup, pod_rules
 from dataplane.nft.table import Nft
 from orchestrator.agent.pod_routes import refusing
 from orchestrator.agent.worker import MASK, TABLE, WorkerPods
-from tests.contract.kernel.conftest import inside, ip, need, socket_in
 from tests.contract.kernel.pod_on_node import PodOnNode, received
+from tests.support.kernel.namespaces import inside, ip, need, socket_in
 
 pytestmark = pytest.mark.root
 

@@ -16,8 +16,8 @@ from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.prober import Prober, ProbeState
 from dataplane.probe.responder import ProbeNamespace
 from orchestrator.process.clock import BootClock
-from tests.contract.kernel.conftest import converge, inside, ip, need, socket_in, unique
-from tests.contract.kernel.tunnel_path import (
+from tests.support.kernel.namespaces import converge, inside, ip, need, socket_in, unique
+from tests.support.kernel.tunnel_path import (
     EDGE_ENDPOINT,
     EDGE_SOURCE,
     FROM_TO,
@@ -28,8 +28,8 @@ from tests.contract.kernel.tunnel_path import (
     echo,
     wait_for_handshake,
 )
-from tests.contract.kernel.tunnel_path import path as path
-from tests.waiting import eventually
+from tests.support.kernel.tunnel_path import path as path
+from tests.support.waiting import eventually
 
 
 def without_rule(wanted: KernelState) -> KernelState:

@@ -8,7 +8,7 @@ from dataplane.nft.egress import GatewayEgressRules, SnatMapping
 from dataplane.nft.return_routes import return_route_rules
 from dataplane.nft.rules import normalise, transaction
 from fsm.records.forwarding import Forward
-from tests.contract.kernel.conftest import inside, need
+from tests.support.kernel.namespaces import inside, need
 
 MAPPINGS = (SnatMapping("100.64.0.0/18", "192.0.2.200"), SnatMapping("fd64::/64", "2001:db8:2::1"))
 FORWARDS = [Forward("192.0.2.1", protocol, 53, 53, "192.168.1.20", 53) for protocol in ("tcp", "udp")]

@@ -19,8 +19,8 @@ from fsm.records.forwarding import Forward
 from orchestrator.gateway.forwards import PublishedRanges
 from orchestrator.monitor.path import filters
 from orchestrator.monitor.path.layout import Layout
-from tests.contract.kernel.docker_gateway import DockerGateway
-from tests.pinned import pinned
+from tests.support.kernel.docker_gateway import DockerGateway
+from tests.support.pinned import pinned
 
 
 @pytest.fixture(params=["nft12", "nft13"])

@@ -16,8 +16,8 @@ from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.lan import LanProbe
 from dataplane.probe.prober import Prober
 from orchestrator.process.clock import BootClock
-from tests.contract.kernel.conftest import inside, socket_in
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import inside, socket_in
+from tests.support.waiting import eventually
 
 RTMGRP_IPV4_IFADDR = 0x10
 TIGHT_BYTES = 2048

@@ -6,7 +6,7 @@ import pytest
 
 from dataplane.model import Address, Link, Route
 from dataplane.netlink.reader import RtnetlinkReader
-from tests.contract.kernel.conftest import ip, need, wire
+from tests.support.kernel.namespaces import ip, need, wire
 
 TABLE = 10177
 PREFIX, PREFIX6 = "192.0.2.0/26", "2001:db8:2::/64"

@@ -12,11 +12,11 @@ from dataplane.host.namespace import in_namespace
 from dataplane.probe import application
 from orchestrator.verify.application import Result, probe
 from orchestrator.verify.protocols import Protocol
-from tests.contract.kernel.conftest import socket_in
 from tests.contract.kernel.forward_path import forward_path
 from tests.contract.kernel.real_applications import GATEWAY, PACKAGES, PUBLIC, checks_of, servers_on
-from tests.unpacked import Unpacked
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import socket_in
+from tests.support.unpacked import Unpacked
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1800)]
 

@@ -14,9 +14,9 @@ from dataplane.probe.responder import ProbeNamespace
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.gateway import state as node_state
 from orchestrator.gateway.state import NodeState
-from tests.agents.fakes import make_tunnel_config
-from tests.contract.kernel.conftest import inside, ip, need, wire
-from tests.waiting import eventually
+from tests.support.agents.fakes import make_tunnel_config
+from tests.support.kernel.namespaces import inside, ip, need, wire
+from tests.support.waiting import eventually
 
 TABLE, DEVICE = 10077, "bgplb-e0"
 POOLS = ("192.0.2.0/26", "2001:db8:2::/64")

@@ -12,8 +12,8 @@ from dataplane.nft.table import Nft
 from dataplane.probe.forwards import answers_ping
 from fsm.numbers import NftTable, RouteTable
 from orchestrator.gateway.reply_guard import CLOSED_FOR_S, end_flows
-from tests.contract.kernel.conftest import need
-from tests.contract.kernel.routed_site import SILENCE_S, TABLE, RoutedSite, is_dropped, source_of
+from tests.support.kernel.namespaces import need
+from tests.support.kernel.routed_site import SILENCE_S, TABLE, RoutedSite, is_dropped, source_of
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 

@@ -9,10 +9,10 @@ from dataplane.nft.rules import GatewayRules, MarkedTunnel
 from dataplane.nft.table import Nft
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.doctor.network import check_unreadable_rules
-from tests.contract.kernel.conftest import inside, need
 from tests.contract.kernel.forward_path import MARK, MASK, POOLS, SERVICES
 from tests.contract.kernel.forward_path import site as site
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import inside, need
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 CURRENT = GatewayRules((MarkedTunnel("bgplb-e0", MARK),), MASK, 1280).ruleset()

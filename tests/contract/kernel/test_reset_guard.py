@@ -16,9 +16,9 @@ from dataplane.probe.service import path_error
 from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.edge.reset_guard import ResetGuard
 from orchestrator.gateway.forwards import nat_ports, reset_guard_rules
-from tests.contract.kernel.conftest import inside, ip
-from tests.contract.kernel.docker_gateway import DockerGateway
 from tests.contract.kernel.reset_guard import install
+from tests.support.kernel.docker_gateway import DockerGateway
+from tests.support.kernel.namespaces import inside, ip
 
 EDGE = {4: "192.0.2.1", 6: "2001:db8::1"}
 CLIENT = {4: "192.0.2.2", 6: "2001:db8::2"}

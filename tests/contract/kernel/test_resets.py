@@ -28,8 +28,8 @@ from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.edge.reset_guard import ResetGuard
 from orchestrator.gateway.forwards import reset_guard_rules
 from orchestrator.gateway.resets import dead_end_test
-from tests.contract.kernel.conftest import need, shell, socket_in
 from tests.contract.kernel.reset_guard import install
+from tests.support.kernel.namespaces import need, shell, socket_in
 
 pytestmark = pytest.mark.root
 FORMS = {4: "10.{}.0.{}", 6: "fd00:{}::{}"}

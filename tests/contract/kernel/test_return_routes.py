@@ -14,7 +14,7 @@ from dataplane.probe.return_route import RouteResult, check_route
 from fsm.records.forwarding import Forward
 from fsm.records.outbound import SourceNat
 from fsm.records.return_routes import ReturnRoute
-from tests.contract.kernel.conftest import inside, ip, need, socket_in
+from tests.support.kernel.namespaces import inside, ip, need, socket_in
 
 pytestmark = [
     pytest.mark.root,

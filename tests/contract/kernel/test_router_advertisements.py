@@ -9,8 +9,8 @@ import pytest
 
 from dataplane.host.namespace import in_namespace
 from dataplane.host.sysctl import IPV6_FORWARDING, Sysctls, SysctlStore
-from tests.contract.kernel.conftest import inside, ip, need
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import inside, ip, need
+from tests.support.waiting import eventually
 
 ACCEPT_RA = "net.ipv6.conf.eth0.accept_ra"
 ADVERTISEMENT = struct.pack("!BBHBBHII", 134, 0, 0, 64, 0, 1800, 0, 0)

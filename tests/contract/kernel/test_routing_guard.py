@@ -29,8 +29,8 @@ from orchestrator.gateway.own_traffic import own_traffic
 from orchestrator.migrations.open_routing import TRIAL_MS
 from orchestrator.process.store_identity import STORE_STATE
 from orchestrator.site import routing
-from tests.contract.kernel.conftest import inside, need, shell, socket_in
-from tests.contract.kernel.refusing_nft import refusing_nft
+from tests.support.kernel.namespaces import inside, need, shell, socket_in
+from tests.support.kernel.refusing_nft import refusing_nft
 
 pytestmark = pytest.mark.root
 

@@ -10,10 +10,10 @@ import pytest
 
 from dataplane.host.namespace import in_namespace
 from fsm.numbers import DeviceGroup
-from tests.compat.releases import PREVIOUS, REPOSITORY, unpack
 from tests.contract.kernel import agent_start
 from tests.contract.kernel.agent_start import PORT, PUBLIC
 from tests.contract.kernel.forward_path import forward_path
+from tests.support.releases import PREVIOUS, REPOSITORY, unpack
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 SOURCES = "fsm", "dataplane", "birdctl", "orchestrator"

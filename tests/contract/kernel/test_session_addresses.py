@@ -32,8 +32,8 @@ from orchestrator.gateway.state import NodeState
 from orchestrator.process.clock import BootClock
 from orchestrator.process.sharing import SyncSupervisor
 from orchestrator.tasks.idle import Pace
-from tests.contract.kernel.conftest import announce_address, inside, ip, socket_in
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import announce_address, inside, ip, socket_in
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.root
 

@@ -8,8 +8,8 @@ import pytest
 
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.table import Nft
-from tests.contract.kernel.conftest import inside, ip, need, socket_in
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import inside, ip, need, socket_in
+from tests.support.waiting import eventually
 
 MARK = 0x01000000
 

@@ -10,7 +10,7 @@ from dataplane.nft.egress import ComputeEgressRules, GatewayEgressRules, SnatMap
 from dataplane.nft.rules import parts_of
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.table import Nft
-from tests.contract.kernel.conftest import announce_address, ip, need
+from tests.support.kernel.namespaces import announce_address, ip, need
 
 SEGMENTS = "fcbb:bb00::/32"
 RULES: dict[str, SessionRules | GatewayEgressRules | ComputeEgressRules] = {

@@ -16,11 +16,11 @@ from dataplane.firewall.host_rules import Rule, missing_rules
 from dataplane.firewall.openings import Opening
 from orchestrator.process.clock import BootClock
 from orchestrator.site import firewall_service
-from tests.contract.kernel.conftest import inside
-from tests.contract.kernel.docker_gateway import DOCKER
 from tests.contract.kernel.forward_path import SERVICES, forward_path
-from tests.pinned import unavailable
-from tests.waiting import eventually
+from tests.support.kernel.docker_gateway import DOCKER
+from tests.support.kernel.namespaces import inside
+from tests.support.pinned import unavailable
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 FIREWALLS = {

@@ -17,9 +17,9 @@ from orchestrator.edge.port_mappings import PortMappings
 from orchestrator.edge.spread import spread_state
 from orchestrator.edge.state import steering_route
 from orchestrator.monitor.path.layout import edge_layout
-from tests.contract.kernel.conftest import converge
 from tests.contract.kernel.forward_path import POOLS
 from tests.contract.kernel.spreading_edge import CLIENTS, CONFIG, TUNNELS, site
+from tests.support.kernel.namespaces import converge
 
 __all__ = ["site"]
 pytestmark = [pytest.mark.root, pytest.mark.system]

@@ -11,8 +11,8 @@ from dataplane.model import TABLE_MAIN
 from dataplane.netlink.netlink import Netlink
 from dataplane.netlink.removals import RemovalMonitor
 from orchestrator.edge.routes import MIN_SHARED_ROUTES, PoolRoutes
-from tests.contract.kernel.conftest import ip, need, wire
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import ip, need, wire
+from tests.support.waiting import eventually
 
 IPV4 = [f"198.18.0.{n}/32" for n in range(2 * MIN_SHARED_ROUTES)]
 IPV6 = [f"2001:db8:{n + 1:x}::1/128" for n in range(2 * MIN_SHARED_ROUTES)]

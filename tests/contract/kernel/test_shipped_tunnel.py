@@ -13,9 +13,9 @@ import pytest
 from dataplane.host import programs
 from dataplane.host.namespace import in_namespace
 from dataplane.wireguard.port import PeerUpdate
-from tests.contract.kernel import tunnel_path
-from tests.contract.kernel.conftest import inside, ip, socket_in
-from tests.pinned import pinned
+from tests.support.kernel import tunnel_path
+from tests.support.kernel.namespaces import inside, ip, socket_in
+from tests.support.pinned import pinned
 
 RECEIVE = """
 import random, socket

@@ -11,7 +11,7 @@ from dataplane.diff import diff
 from dataplane.model import KernelState
 from dataplane.netlink.netlink import Netlink
 from orchestrator.gateway.source_rules import source_rules
-from tests.contract.kernel.conftest import ip
+from tests.support.kernel.namespaces import ip
 
 TABLE = 10077
 PODS = {"-4": "10.244.0.0/16", "-6": "fd10:244::/56"}

@@ -15,8 +15,8 @@ from dataplane.sync.translations import count_open, delete_translations
 from fsm.records import EgressRoute, GatewayEgress
 from fsm.records.egress import Collision
 from orchestrator.egress.collisions import SourceNat, find_collisions
-from tests.contract.kernel.conftest import inside, ip, need, socket_in
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import inside, ip, need, socket_in
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.root
 FORMS = {4: ("10.{}.0.{}", 24), 6: ("fd00:{}::{}", 64)}

@@ -26,7 +26,7 @@ from orchestrator.store.schema.admission import admit_as
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.schema.records import encode
 from tests.contract.kernel.forward_path import POOLS, SERVICES, ForwardPath, forward_path
-from tests.waiting import eventually
+from tests.support.waiting import eventually
 
 PORT, PAYLOAD = 5000, 100
 SIZE = {4: PAYLOAD + 28, 6: PAYLOAD + 48}

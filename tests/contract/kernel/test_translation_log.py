@@ -14,9 +14,9 @@ from bgplb_lab import control
 from dataplane.sync.control import TranslationLogConfig
 from dataplane.sync.log_lookup import Query, lookup
 from dataplane.sync.log_recorder import STALLED
-from tests.contract.kernel.conftest import inside, socket_in
 from tests.contract.kernel.sync_gateways import PORT, PUBLIC, PUBLIC_IPV6, SERVER, SERVER_IPV6, two_gateways
-from tests.waiting import until
+from tests.support.kernel.namespaces import inside, socket_in
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.root
 TENANT = "team-a/internet vpc-1/lan node-1"

@@ -22,7 +22,7 @@ from dataplane.nft.owned import OwnedTable
 from dataplane.nft.path_table import for_edge
 from dataplane.probe.kube_proxy import IPVS_DEVICE, KubeProxy
 from dataplane.wireguard.kernel import KernelWireGuard, kernel_has_wireguard
-from tests.contract.kernel.conftest import ip, need
+from tests.support.kernel.namespaces import ip, need
 
 LOOPBACK, ABSENT = 1, 999
 TABLE = 10177

@@ -19,7 +19,7 @@ from fsm.records import HealthCheck
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.targets import Target
 from orchestrator.agent.tunnel_ends import tunnel_ends
-from tests.contract.kernel.conftest import inside, ip, need, socket_in
+from tests.support.kernel.namespaces import inside, ip, need, socket_in
 
 ADDRESSES = {
     4: ("10.77.0.1", "10.77.0.2", "192.168.1.1", "192.168.1.20", "203.0.113.7", "198.51.100.9"),

@@ -17,9 +17,9 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.gateway import marks
 from orchestrator.gateway import state as node_state
 from orchestrator.gateway.state import NodeState
-from tests.agents.fakes import EDGES, make_tunnel_config
-from tests.agents.node_world import node_pool
-from tests.contract.kernel.conftest import converge, inside, ip, need, wire
+from tests.support.agents.fakes import EDGES, make_tunnel_config
+from tests.support.agents.node_world import node_pool
+from tests.support.kernel.namespaces import converge, inside, ip, need, wire
 
 POOL, SERVICE, CLIENT, PORT = "192.0.2.0/26", "192.0.2.10", "198.51.100.10", 7
 TABLES = [254, 10077, 10078, 10141]

@@ -9,9 +9,9 @@ from dataplane.host.sockets import default_source
 from fsm.numbers import RouteTable
 from fsm.records.forwarding import HOST
 from orchestrator.gateway.routed_ports import CLOSED_FOR_S
-from tests.contract.kernel.conftest import need
-from tests.contract.kernel.routed_site import RoutedSite, is_dropped, source_of
-from tests.waiting import eventually
+from tests.support.kernel.namespaces import need
+from tests.support.kernel.routed_site import RoutedSite, is_dropped, source_of
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.system]
 with_and_without_outbound = pytest.mark.parametrize("outbound", [False, True], ids=["plain", "outbound"])

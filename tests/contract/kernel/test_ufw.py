@@ -15,10 +15,10 @@ from fsm.records.forwarding import Forward, PortMapping
 from orchestrator.monitor.path.layout import Port
 from orchestrator.site.environment import SetupEnv
 from orchestrator.site.setup.firewall_rules import check_firewall
-from tests.contract.kernel.docker_gateway import DOCKER
 from tests.contract.kernel.forward_path import SERVICES, forward_path
-from tests.pinned import unavailable
-from tests.waiting import eventually
+from tests.support.kernel.docker_gateway import DOCKER
+from tests.support.pinned import unavailable
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.root
 

@@ -13,8 +13,8 @@ from dataplane.probe.responder import ProbeNamespace
 from fsm.records import Tunnel, TunnelConfig
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.gateway import state as node_state
-from tests.contract.kernel.conftest import converge, ip
-from tests.contract.kernel.tunnel_path import echo, tunnel_path, wait_for_handshake
+from tests.support.kernel.namespaces import converge, ip
+from tests.support.kernel.tunnel_path import echo, tunnel_path, wait_for_handshake
 
 pytestmark = pytest.mark.root
 

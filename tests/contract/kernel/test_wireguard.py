@@ -17,11 +17,11 @@ from dataplane.wireguard.keys import ensure_private_key, parking_key
 from dataplane.wireguard.port import ANY_PORT, PeerUpdate
 from dataplane.wireguard.userspace import SOCKET_DIR, UserspaceWireGuard
 from fsm.numbers import DeviceGroup
-from tests.contract.kernel.conftest import ip, need, unique
-from tests.contract.kernel.fakes import FakeKernel
 from tests.contract.kernel.wireguard_devices import ALIAS, POOL, TAKEN_PORT, Subject, device, subject
-from tests.freezing import freeze
-from tests.waiting import eventually
+from tests.support.freezing import freeze
+from tests.support.kernel.fakes import FakeKernel
+from tests.support.kernel.namespaces import ip, need, unique
+from tests.support.waiting import eventually
 
 __all__ = ["device", "subject"]
 

@@ -13,7 +13,7 @@ from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.table import Nft
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
-from tests.contract.kernel.conftest import need, shell, socket_in
+from tests.support.kernel.namespaces import need, shell, socket_in
 
 TCP, UDP = socket.SOCK_STREAM, socket.SOCK_DGRAM
 SILENCE_S = 0.05

@@ -15,7 +15,7 @@ from dataplane.netlink.netlink import Netlink
 from dataplane.wireguard.kernel import kernel_has_wireguard
 from dataplane.wireguard.keys import ensure_private_key
 from dataplane.wireguard.userspace import UserspaceWireGuard
-from tests.contract.kernel.conftest import inside, ip, need, socket_in, unique
+from tests.support.kernel.namespaces import inside, ip, need, socket_in, unique
 
 
 class Host:

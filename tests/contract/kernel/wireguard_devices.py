@@ -13,8 +13,8 @@ from dataplane.wireguard.kernel import KernelWireGuard, kernel_has_wireguard
 from dataplane.wireguard.keys import ensure_private_key
 from dataplane.wireguard.port import WireGuard
 from dataplane.wireguard.userspace import UserspaceWireGuard
-from tests.contract.kernel.conftest import need, socket_in, unique
-from tests.contract.kernel.fakes import FakeKernel, FakeWireGuard
+from tests.support.kernel.fakes import FakeKernel, FakeWireGuard
+from tests.support.kernel.namespaces import need, socket_in, unique
 
 ALIAS = "bgplb:gw-a"
 POOL = "192.0.2.0/26"

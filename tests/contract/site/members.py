@@ -27,7 +27,7 @@ from orchestrator.site.setup.bundle import read_bundle
 from orchestrator.store.connect import read_credentials
 from orchestrator.store.etcd.cluster import is_healthy, open_cluster
 from orchestrator.store.schema.keys import Keys
-from tests.contract.store.cluster import need_etcd
+from tests.support.etcd.cluster import need_etcd
 
 BGPLB = str(Path(sys.executable).with_name("bgplb"))
 WAIT_S = 90.0

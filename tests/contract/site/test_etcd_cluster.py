@@ -24,9 +24,9 @@ from orchestrator.store import discovery
 from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.ports import members_at_peer_port, tls_context
 from orchestrator.store.known_members import FILE
-from tests.compat import releases
 from tests.contract.site.members import KEYS, WAIT_S, LoopbackSite, assert_gateway_is_confined, site
-from tests.waiting import until
+from tests.support import releases
+from tests.support.waiting import until
 
 __all__ = ["site"]
 

@@ -16,9 +16,9 @@ from orchestrator.pki.folder import Folder
 from orchestrator.site.description import ControlHost
 from orchestrator.site.etcd import env_file, restore
 from orchestrator.site.etcd.settings import member_environment
-from tests.pinned import ETCD_TIERS, bundled_etcd, etcd_program
-from tests.waiting import until
-from tests.wiring.box import need
+from tests.support.daemons.box import need
+from tests.support.pinned import ETCD_TIERS, bundled_etcd, etcd_program
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.system]
 

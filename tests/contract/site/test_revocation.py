@@ -20,10 +20,10 @@ from orchestrator.store.connect import open_store
 from orchestrator.store.etcd.ports import server_version, tls_context
 from orchestrator.store.etcd_faults import tls_fault
 from orchestrator.store.port import Refused
-from tests.contract.auth.joinable_site import invoke
 from tests.contract.site.members import KEYS, LoopbackSite, assert_gateway_is_confined
-from tests.contract.store.cluster import need_etcd
-from tests.pinned import bundled_etcd, pinned
+from tests.support.etcd.cluster import need_etcd
+from tests.support.etcd.joinable_site import invoke
+from tests.support.pinned import bundled_etcd, pinned
 
 pytestmark = pytest.mark.timeout(400)
 

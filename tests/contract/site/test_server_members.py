@@ -19,7 +19,7 @@ from orchestrator.store.etcd.client import EtcdStore, Tls
 from orchestrator.store.known_members import KnownMembers
 from orchestrator.store.port import StoreError
 from tests.contract.site.members import WAIT_S, LoopbackSite
-from tests.contract.store.cluster import need_etcd
+from tests.support.etcd.cluster import need_etcd
 
 pytestmark = [pytest.mark.chaos, pytest.mark.timeout(600)]
 

@@ -9,8 +9,8 @@ import pytest
 from orchestrator.process.clock import BootClock
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Store
-from tests.contract.store.cluster import EtcdCluster, running
-from tests.contract.store.fake import FakeEtcd
+from tests.support.etcd.cluster import EtcdCluster, running
+from tests.support.etcd.fake import FakeEtcd
 
 
 @dataclass(frozen=True)

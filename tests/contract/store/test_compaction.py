@@ -8,9 +8,9 @@ import pytest
 from orchestrator.leader import compaction
 from orchestrator.process.clock import BootClock
 from orchestrator.store.etcd.client import EtcdStore
-from tests.contract.store.cluster import EtcdCluster, need_etcd
-from tests.contract.store.compacting_site import MIN_REVISIONS, Site
-from tests.pinned import ETCD_TIERS, etcd_program
+from tests.support.etcd.cluster import EtcdCluster, need_etcd
+from tests.support.etcd.compacting_site import MIN_REVISIONS, Site
+from tests.support.pinned import ETCD_TIERS, etcd_program
 
 
 @pytest.fixture(params=[pytest.param(kind, marks=marks) for kind, marks in ETCD_TIERS.items()])

@@ -8,9 +8,9 @@ import pytest
 
 from orchestrator.store.port import Guard, Op, Put, TxnResult, Unavailable
 from orchestrator.store.session.election import BadLeaderRecord
-from tests.contract.store.clocks import VirtualClock
-from tests.contract.store.fake import FakeEtcd, FakeStore
 from tests.contract.store.replica import KEYS, Replica
+from tests.support.etcd.clocks import VirtualClock
+from tests.support.etcd.fake import FakeEtcd, FakeStore
 
 
 class ElectionCluster:

@@ -9,9 +9,9 @@ from orchestrator.process.clock import BootClock
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Put
 from orchestrator.store.schema.keys import Keys
-from tests.contract.store.cluster import EtcdCluster
 from tests.contract.store.replica import Replica
-from tests.waiting import eventually
+from tests.support.etcd.cluster import EtcdCluster
+from tests.support.waiting import eventually
 
 
 @asynccontextmanager

@@ -17,7 +17,7 @@ from orchestrator.store.etcd.members import MemberPool
 from orchestrator.store.port import Change, CreatedAt, Indeterminate, Put, Refused, StoreChanged, Unavailable
 from orchestrator.store.stubs import etcd_pb2 as pb
 from orchestrator.tasks.idle import Pace
-from tests.contract.store.cluster import EtcdCluster, free_ports, running
+from tests.support.etcd.cluster import EtcdCluster, free_ports, running
 
 LIMIT_S = 30.0
 

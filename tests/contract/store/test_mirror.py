@@ -11,9 +11,9 @@ from orchestrator.store import mirror as mirror_module
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import Change, DeletePrefix, Put, Snapshot, StoreChanged
 from orchestrator.store.schema.keys import Keys
-from tests.contract.store.clocks import VirtualClock
 from tests.contract.store.conftest import StoreHarness
-from tests.contract.store.fake import FakeEtcd, FakeStore
+from tests.support.etcd.clocks import VirtualClock
+from tests.support.etcd.fake import FakeEtcd, FakeStore
 
 P = "/m/"
 

@@ -9,7 +9,7 @@ from orchestrator.store.etcd import client as etcd
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import MAX_TXN_OPS, Put
 from orchestrator.store.stubs import etcd_pb2 as pb
-from tests.contract.store.cluster import EtcdCluster
+from tests.support.etcd.cluster import EtcdCluster
 
 DRAW = Random(1)
 LAYOUTS = {

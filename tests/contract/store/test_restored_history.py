@@ -20,8 +20,8 @@ from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.identity.generation import Meta, continued_after, site_revision
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
-from tests.compat.backup_samples import CURRENT
-from tests.contract.store.cluster import running
+from tests.support.backup_samples import CURRENT
+from tests.support.etcd.cluster import running
 
 SAMPLE = unpack(CURRENT.read_bytes())
 

@@ -10,8 +10,8 @@ import pytest
 from orchestrator.store.port import Unavailable
 from orchestrator.store.session.heartbeat import HeartbeatWriter
 from orchestrator.store.session.lease import LeaseSession
-from tests.contract.store.clocks import VirtualClock
-from tests.contract.store.fake import FakeEtcd, FakeStore
+from tests.support.etcd.clocks import VirtualClock
+from tests.support.etcd.fake import FakeEtcd, FakeStore
 
 KEY = "/h/beat"
 

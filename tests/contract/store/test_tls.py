@@ -10,7 +10,7 @@ import trustme
 from orchestrator.process.clock import BootClock
 from orchestrator.store.etcd.client import EtcdStore, Tls
 from orchestrator.store.port import Unavailable
-from tests.contract.store.cluster import EtcdCluster, running
+from tests.support.etcd.cluster import EtcdCluster, running
 
 
 @dataclass(frozen=True)

@@ -1,1 +1,0 @@
-"""Tests of the core: no server, no root, no clock."""

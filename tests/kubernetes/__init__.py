@@ -1,1 +1,0 @@
-"""Tests against a real Kubernetes API server."""
