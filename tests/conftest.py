@@ -215,12 +215,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     if any(map(item.get_closest_marker, ON_DEMAND)):
         return
     if item.get_closest_marker("many") or item.get_closest_marker("system"):
-        item.add_marker(pytest.mark.system)
+        item.add_marker(pytest.mark.slow)
     elif item.nodeid.startswith(SYSTEM) and not item.nodeid.startswith(NOT_SYSTEM):
         if needs.is_pure(item):
             item.stash[PURE] = True
         else:
-            item.add_marker(pytest.mark.system)
+            item.add_marker(pytest.mark.slow)
     if item.nodeid.startswith(SMOKE) and item.get_closest_marker("system"):
         item.add_marker(pytest.mark.smoke)
 

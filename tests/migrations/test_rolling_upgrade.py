@@ -39,7 +39,14 @@ from tests.support.lab.versions import (
 from tests.support.releases import PREVIOUS
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.root, pytest.mark.lab]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.servers,
+    pytest.mark.smoke,
+    pytest.mark.alone,
+    pytest.mark.root,
+    pytest.mark.lab,
+]
 KEYS = Keys()
 FILTERED, FRIENDS = 8443, "198.51.100.128/25"
 

@@ -11,9 +11,9 @@ from tests.sim.connections import FIRST_STALL_SEED
 @pytest.mark.parametrize(
     ("first", "seeds"),
     [
-        pytest.param(0, 3, marks=pytest.mark.system),
+        pytest.param(0, 3, marks=pytest.mark.slow),
         pytest.param(3, 37, marks=pytest.mark.chaos),
-        pytest.param(FIRST_STALL_SEED, 1, marks=pytest.mark.system),
+        pytest.param(FIRST_STALL_SEED, 1, marks=pytest.mark.slow),
         pytest.param(FIRST_STALL_SEED + 1, 17, marks=pytest.mark.chaos),
     ],
 )

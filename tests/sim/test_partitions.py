@@ -8,7 +8,7 @@ from tests.sim.batches import run
 @pytest.mark.many
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    ("first", "seeds"), [pytest.param(0, 12, marks=pytest.mark.system), pytest.param(12, 48, marks=pytest.mark.chaos)]
+    ("first", "seeds"), [pytest.param(0, 12, marks=pytest.mark.slow), pytest.param(12, 48, marks=pytest.mark.chaos)]
 )
 def test_edges_converge_after_asymmetric_partitions(first, seeds):
     answer = run("--partitions", "--first", str(first), "--seeds", str(seeds))

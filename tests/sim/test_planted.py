@@ -20,7 +20,7 @@ IN_CI = (
 
 
 def tier(name):
-    return pytest.mark.system if name in IN_CI or PLANTED[name].egress else pytest.mark.chaos
+    return pytest.mark.slow if name in IN_CI or PLANTED[name].egress else pytest.mark.chaos
 
 
 @pytest.mark.many

@@ -8,7 +8,7 @@ import pytest
 from tests.sim.batches import REPOSITORY
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_slow_restarts_move_no_pool(tmp_path):
     command = [sys.executable, "-m", "tests.sim.restarts", str(tmp_path), "1"]
     done = subprocess.run(command, cwd=REPOSITORY, capture_output=True, text=True, check=False)

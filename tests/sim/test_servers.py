@@ -10,7 +10,7 @@ from tests.sim.servers import STORIES
 
 
 @pytest.mark.many
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("story", [story.__name__ for story in STORIES])
 def test_a_site_with_several_servers_makes_no_needless_move(tmp_path, story):
     command = [sys.executable, "-m", "tests.sim.servers", str(tmp_path), story]
@@ -19,7 +19,7 @@ def test_a_site_with_several_servers_makes_no_needless_move(tmp_path, story):
 
 
 @pytest.mark.many
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("servers", ["2", "3"])
 def test_dns_and_messages_follow_the_servers_states(tmp_path, servers):

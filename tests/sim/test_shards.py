@@ -8,7 +8,7 @@ from tests.sim.batches import run
 @pytest.mark.many
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    ("first", "seeds"), [pytest.param(0, 16, marks=pytest.mark.system), pytest.param(16, 44, marks=pytest.mark.chaos)]
+    ("first", "seeds"), [pytest.param(0, 16, marks=pytest.mark.slow), pytest.param(16, 44, marks=pytest.mark.chaos)]
 )
 def test_shards_keep_the_invariants_and_end_up_even(first, seeds):
     answer = run("--shards", "--first", str(first), "--seeds", str(seeds))

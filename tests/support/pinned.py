@@ -72,7 +72,7 @@ def bundled_etcd() -> str:
     return f"{pinned('etcd35')}/etcd35"
 
 
-ETCD_TIERS = {"packaged": (), "bundled": pytest.mark.system, "newer": [pytest.mark.chaos, pytest.mark.root]}
+ETCD_TIERS = {"packaged": (), "bundled": pytest.mark.slow, "newer": [pytest.mark.chaos, pytest.mark.root]}
 """The markers for the distribution's etcd, the packages' and the latest."""
 
 

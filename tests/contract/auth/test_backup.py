@@ -53,7 +53,7 @@ from tests.support.etcd.joinable_site import HOST, invoke
 from tests.support.etcd.server import cluster_server
 from tests.support.pinned import ETCD_TIERS, etcd_program
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.root]
 SAMPLE = unpack(CURRENT.read_bytes())
 NOW = datetime.now(UTC)
 
@@ -158,7 +158,6 @@ def test_the_automatic_backup_is_announced_to_the_gateways_and_opens_only_with_t
     assert "it exceeds" in invoke(etc, "recovery save --no-wait")[1]
 
 
-@pytest.mark.system
 def test_the_automatic_backup_never_holds_one_lock_while_a_command_has_the_other(etc):
     load(etc)
     with ThreadPoolExecutor(1) as thread:

@@ -15,6 +15,8 @@ from orchestrator.store.port import Refused
 from orchestrator.store.schema.keys import Keys
 from tests.support.etcd.guarded import PRINCIPAL_FLAGS, USERS, SecuredEtcd, section_of
 
+pytestmark = pytest.mark.slow
+
 KEYS = Keys()
 
 
@@ -109,6 +111,7 @@ def test_bootstrap_auth_rejects_bad_input_before_changing_etcd(etcd_without_auth
     assert stat.S_IMODE((passwords / "root").stat().st_mode) == 0o600
 
 
+@pytest.mark.quick
 def test_agent_role_ranges_cover_no_key_of_a_similarly_named_agent() -> None:
     """The key ranges of agents whose names share a prefix are compared directly."""
 

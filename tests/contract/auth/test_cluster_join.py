@@ -27,6 +27,8 @@ from tests.support.etcd.joinable_site import JoinableSite
 from tests.support.etcd.server import PUBLIC, helm_values
 from tests.support.etcd.server import server as server
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["site"]
 
 

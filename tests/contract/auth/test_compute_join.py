@@ -14,6 +14,8 @@ from orchestrator.store.port import Refused
 from tests.contract.auth.joining import server_files, site
 from tests.support.etcd.joinable_site import JoinableSite
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server_files", "site"]
 
 

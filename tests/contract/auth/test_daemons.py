@@ -33,6 +33,8 @@ from tests.support.daemons.orchestrators import (
 from tests.support.etcd.guarded import PRINCIPAL_FLAGS, SecuredEtcd
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 KEYS = Keys()
 LIMIT_S = 30.0
 NESTED_TXN = b"\x22"

@@ -21,6 +21,8 @@ from tests.contract.auth.joining import server_files, site
 from tests.support.etcd.joinable_site import HOST, JoinableSite
 from tests.support.pinned import unavailable
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server_files", "site"]
 
 FAKETIME = next(Path("/usr/lib").glob("*/faketime/libfaketimeMT.so.1"), None)

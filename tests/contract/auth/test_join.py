@@ -39,6 +39,8 @@ from orchestrator.store.port import Refused
 from tests.contract.auth.joining import server_files, site
 from tests.support.etcd.joinable_site import HOST, JoinableSite
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 __all__ = ["server_files", "site"]
 
 

@@ -25,7 +25,7 @@ from tests.support import releases
 from tests.support.etcd.joinable_site import HOST
 
 __all__ = ["server_files", "site"]
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 OUTDATED = "0.6.0"
 SERVE = """

@@ -16,6 +16,8 @@ from tests.contract.auth.renewing import KEYS, LIMIT_S, USER, store, wait_until_
 from tests.support.etcd.cluster import need_etcd
 from tests.support.etcd.guarded import PRINCIPAL_FLAGS, SecuredEtcd, section_of
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["store"]
 
 BCRYPT_COST = 13

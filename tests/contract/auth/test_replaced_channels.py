@@ -14,6 +14,8 @@ from tests.contract.auth.conftest import guarded
 from tests.contract.auth.renewing import LIMIT_S, USER, wait_until_writable, works
 from tests.support.etcd.guarded import section_of
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def etcd(tmp_path_factory):

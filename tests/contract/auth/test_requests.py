@@ -3,6 +3,8 @@
 import asyncio
 from dataclasses import replace
 
+import pytest
+
 from fsm.records import Request
 from fsm.types import PING_VERB
 from orchestrator.client.requests import Delivery
@@ -11,6 +13,8 @@ from orchestrator.store.port import ModifiedAt, Put
 from orchestrator.store.schema.records import decode, encode
 from tests.contract.auth.conftest import Client
 from tests.support.etcd.guarded import KEYS, OPERATOR, ORCHESTRATOR
+
+pytestmark = pytest.mark.slow
 
 
 async def test_request_has_a_lease_until_it_is_answered(client: Client) -> None:

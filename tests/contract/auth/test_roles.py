@@ -12,6 +12,8 @@ from orchestrator.store.stubs import etcd_pb2 as pb
 from tests.contract.auth.conftest import Client
 from tests.support.etcd.guarded import KEYS, OPERATOR, ORCHESTRATOR, OTHER_ORCHESTRATOR, SecuredEtcd
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 EDGE, NODE = "bgplb-edge-edge-1", "bgplb-node-gw-a"
 EMPTY_RANGE_END = b"\x12\x00"
 """Field 2 of a `RangeRequest`, with a length of zero."""

@@ -21,6 +21,8 @@ from tests.contract.auth.joining import request, server_files, server_token, sit
 from tests.support.etcd.cluster import free_ports
 from tests.support.etcd.joinable_site import HOST
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server_files", "site"]
 
 

@@ -40,6 +40,8 @@ from tests.support.etcd.cluster import EtcdCluster, running
 from tests.support.etcd.joinable_site import invoke
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["server_files"]
 
 SECRET = "apiVersion: v1\nkind: Secret\nmetadata: {name: db}\nstringData: {password: hunter2}\n"
@@ -364,6 +366,7 @@ def test_changes_before_and_after_a_restore_of_etcd_are_merged(servers: Servers)
     assert all("is revoked" in c.join("late", token) for token in tokens)
 
 
+@pytest.mark.quick
 def test_a_server_may_miss_more_changes_than_a_snapshot_lists() -> None:
     old = new = history.changed(shared.Snapshot(), {"manifests/gone.yaml": b""})
     for number in range(history.MAX_HISTORY + 1):

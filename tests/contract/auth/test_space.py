@@ -24,6 +24,8 @@ from tests.support.etcd.guarded import PRINCIPAL_FLAGS, SecuredEtcd
 from tests.support.pinned import ETCD_TIERS, etcd_program
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 USER, QUOTA = "bgplb-orchestrator-orch-1", 8 << 20
 ALL_VERSIONS = [pytest.param(kind, marks=marks) for kind, marks in ETCD_TIERS.items()]
 

@@ -13,6 +13,8 @@ from tests.contract.auth.conftest import guarded
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.etcd.guarded import SecuredEtcd, section_of
 
+pytestmark = pytest.mark.slow
+
 USER = "bgplb-operator-alice"
 
 

@@ -25,7 +25,7 @@ from tests.contract.bird.fabric import HOSTS, ROUTER, FabricNetwork
 from tests.contract.bird.pair import START_S, missing
 from tests.support.pinned import unavailable
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 GATEWAY = "gw-a"
 CONFIG = Egress(
     interface="fab0", router=ROUTER, address="2001:db8:f0::a", segments=SEGMENTS, locator="fcbb:bb00:ea::/48"

@@ -26,6 +26,8 @@ from tests.contract.bird.gateways import (
 )
 from tests.contract.bird.pair import GATEWAY_SESSION, POOL_4, POOL_6, POOL_B, PROBES
 
+pytestmark = pytest.mark.early
+
 DEADLINE_S = 0.5
 
 

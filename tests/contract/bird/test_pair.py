@@ -34,7 +34,7 @@ from tests.contract.bird.pair import (
 )
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.root]
 WEB = PoolAnnouncement("web-1", (POOL_4, POOL_6), announced=True)
 
 

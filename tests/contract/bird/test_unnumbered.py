@@ -16,7 +16,7 @@ from orchestrator.gateway.cni import ensure_holder
 from tests.contract.bird.gateways import RealGateway, until_seen
 from tests.contract.bird.pair import PROBES, START_S, Pair
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 
 async def test_sessions_last_as_long_as_the_peer_address(pair: Pair) -> None:

@@ -19,7 +19,7 @@ from tests.support.kernel.namespaces import inside, ip, wire
 
 __all__ = ["node", "programs"]
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.root]
 
 LAN_HOST, OWN = "192.0.2.34", "192.0.2.33"
 """Addresses that the edge routes into the tunnel, and that the filter does not list."""

@@ -23,7 +23,7 @@ from tests.support.kernel.tunnel_path import MARK, MTU, wait_for_handshake
 
 __all__ = ["node", "programs"]
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 IP_MTU_DISCOVER, PMTUDISC_DO, UDP_SEGMENT = 10, 2, 103
 WIREGUARD = 60

@@ -9,7 +9,7 @@ from bgplb_lab import addresses, standard
 from dataplane.host.namespace import in_namespace
 from tests.support.kernel.namespaces import inside, ip
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.root]
 
 
 @pytest.mark.parametrize(

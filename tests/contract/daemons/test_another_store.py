@@ -17,7 +17,7 @@ from tests.support.daemons.box import BGPLB, PYTHON, Box, Daemon, need
 from tests.support.daemons.replicas import MANIFESTS
 from tests.support.daemons.saved_state import write_saved_state
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(600)]
 
 KEYS = Keys()
 EDGE = KEYS.agent("edge", "edge-agent")

@@ -22,6 +22,8 @@ from tests.support.etcd.cluster import EtcdCluster, running
 from tests.support.repository.pages import read_page
 from tests.support.waiting import eventually
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 
 @pytest.fixture
 def cluster() -> Iterator[EtcdCluster]:

@@ -17,7 +17,7 @@ from dataplane.wireguard.userspace import UserspaceWireGuard
 from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.daemons.agents import wireguard_for
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from tests.sim.invariants import check_foreign_untouched
 from tests.support.daemons.box import BGPLB, PYTHON, Box, need
 from tests.support.daemons.saved_state import write_saved_state
 
-pytestmark = [pytest.mark.root]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 SHARING = """
 import asyncio, pathlib, sys

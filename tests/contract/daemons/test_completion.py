@@ -16,6 +16,8 @@ from tests.contract.daemons.bash import tab_in_bash
 from tests.support.daemons.exposed_site import exposed_site
 from tests.support.unpacked import Unpacked
 
+pytestmark = pytest.mark.slow
+
 LABEL = "$(touch evaluated) x"
 CASES = {
     "bgplb lea": {"leader"},

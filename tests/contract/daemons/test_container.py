@@ -7,6 +7,8 @@ import pytest
 from orchestrator.client.errors import ExitCode
 from tests.support.daemons.box import BGPLB, PYTHON, Box
 
+pytestmark = pytest.mark.slow
+
 SUPERVISOR = """
 import signal, sys
 from orchestrator.daemons.supervisor import SIGNALS, Child, supervise

@@ -13,7 +13,7 @@ from tests.support.agents.fakes import WEB
 from tests.support.daemons.box import BGPLB, REPOSITORY, Box, Daemon, need
 from tests.support.daemons.saved_state import write_saved_state
 
-pytestmark = [pytest.mark.root]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 PROMPTLY_S = 8.0
 """Two store timeouts, plus a margin for a busy host."""
@@ -238,7 +238,6 @@ def test_edge_agent_reports_a_foreign_interface_and_keeps_serving(box: Box) -> N
     assert "bgplb-g1" in box.links()
 
 
-@pytest.mark.system
 @pytest.mark.parametrize(("on_store_loss", "hands_over"), [("hold", False), ("withdraw", True)])
 def test_node_agent_skips_the_handover_in_a_restart(box: Box, on_store_loss: str, hands_over: bool) -> None:
     need("wireguard-go")

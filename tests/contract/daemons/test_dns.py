@@ -4,12 +4,15 @@ import json
 import shutil
 import subprocess
 
+import pytest
 import yaml
 
 from tests.contract.daemons.notifying_server import Server
 from tests.support.etcd.cluster import running
 from tests.support.name_server import NAME, SECRET, Knot
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.slow
 
 EDGES = {"a": "203.0.113.1", "b": "203.0.113.2"}
 

@@ -12,6 +12,8 @@ import pytest
 from tests.support import freezing
 from tests.support.freezing import freeze
 
+pytestmark = pytest.mark.slow
+
 THREADS = 4
 BUSY = f"""
 import threading

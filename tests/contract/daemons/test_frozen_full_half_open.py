@@ -23,7 +23,7 @@ from tests.support.daemons.saved_state import write_saved_state
 from tests.support.freezing import freeze
 from tests.support.waiting import throughout
 
-pytestmark = [pytest.mark.root]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 KEYS = Keys()
 AGENT = KEYS.agent("edge", "edge-agent")

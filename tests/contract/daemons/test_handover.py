@@ -12,6 +12,8 @@ from tests.support.daemons.orchestrators import OrchestratorProcesses, edge_gate
 from tests.support.releases import install
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 class Site(OrchestratorProcesses):
     def join(self, name, **changes):

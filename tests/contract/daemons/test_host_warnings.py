@@ -7,7 +7,7 @@ import pytest
 from tests.support.daemons.box import BGPLB, need
 from tests.support.daemons.saved_state import write_saved_state
 
-pytestmark = [pytest.mark.root]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 
 def test_status_names_each_daemon_whose_disk_is_nearly_full(box):

@@ -9,7 +9,7 @@ from fsm.records import AgentRecord
 from orchestrator.store.schema.records import encode
 from tests.support.daemons.box import Box, Daemon
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 KEY = "3Zt5yWJOmpXQZ5YJdnB5v3D0bTqGkXjC6V1Xn5uJ2nQ="
 
 

@@ -10,7 +10,7 @@ from orchestrator.process import state_file
 from tests.support.config.egress_texts import FABRIC, HEAD, LAN, read
 from tests.support.daemons.box import BGPLB, Box
 
-pytestmark = [pytest.mark.root]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 TENANTS = [LAN, LAN | {"name": "dmz", "interface": "tenant2", "vrf": "vrf2", "table": 1002}]
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.daemons.box import BGPLB, REPOSITORY, Box
 
-pytestmark = [pytest.mark.root]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 
 def leading(box: Box) -> bool:

@@ -10,7 +10,7 @@ from orchestrator.store.schema.keys import Keys
 from tests.support.config.texts import EDGE_GATEWAY, POOL
 from tests.support.daemons.box import BGPLB, Box
 
-pytestmark = [pytest.mark.root]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 
 def test_moving_a_manifest_keeps_the_pool_and_removing_it_leaves_a_history(box: Box) -> None:

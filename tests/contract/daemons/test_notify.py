@@ -22,6 +22,8 @@ from tests.support.notify.mail_server import SmtpReceiver
 from tests.support.notify.receivers import HttpReceiver
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 def get(port, path="/", host="localhost"):
     connection = HTTPConnection("127.0.0.1", port, timeout=10)

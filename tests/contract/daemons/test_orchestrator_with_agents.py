@@ -28,6 +28,8 @@ from tests.support.agents.fakes import KEYS, WEB, RealClock
 from tests.support.daemons.replicas import MANIFESTS
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def network(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Network]:

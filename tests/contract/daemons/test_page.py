@@ -10,6 +10,8 @@ import os
 from dataclasses import asdict, replace
 from pathlib import Path
 
+import pytest
+
 from fsm.records import HealthCheck, Request
 from fsm.records.forwarding import Forward, PortMapping
 from fsm.records.host import HostWarning
@@ -35,6 +37,8 @@ from tests.support.daemons.orchestrators import (
 from tests.support.etcd.cluster import EtcdCluster, free_ports
 from tests.support.leader.model import WEB, group, settled
 from tests.support.leader.sharded_world import ShardedWorld
+
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 PICTURE = os.environ.get("BGPLB_PAGE_PNG")
 HOSTILE = "</p><script>document.title = 1</script><img src=x onerror='document.title = 1'>"

@@ -8,7 +8,7 @@ import pytest
 from orchestrator.client.errors import ExitCode
 from tests.support.daemons.box import BGPLB, Box, Daemon
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 ADDRESS = "10.99.0.1"
 REMOTE = {"endpoints": [f"http://{ADDRESS}:2379"]}

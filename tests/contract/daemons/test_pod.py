@@ -38,6 +38,7 @@ def agent_of(pod: Daemon) -> int:
     return int(child)
 
 
+@pytest.mark.slow
 def test_gateway_pod_starts_and_purge_restores_the_host(box: Box, node: NodeFiles) -> None:
     before, pod = sysctls(box), gateway(box, node)
     try:
@@ -73,6 +74,7 @@ def test_gateway_pod_starts_and_purge_restores_the_host(box: Box, node: NodeFile
     assert (owned_objects(box), files(node), sysctls(box)) == ({}, set(), before)
 
 
+@pytest.mark.slow
 def test_gateway_pod_stopped_just_after_its_gateway_was_removed_cleans_up_the_node(box: Box, node: NodeFiles) -> None:
     pod = gateway(box, node)
     try:

@@ -66,6 +66,7 @@ def test_purge_removes_both_copies_of_the_login(tmp_path: Path) -> None:
     assert (purge(node), files(node)) == (0, set())
 
 
+@pytest.mark.slow
 @pytest.mark.root
 def test_purge_finishes_on_a_read_only_etc_and_names_what_stays(box: Box) -> None:
     node = node_in(box.folder)

@@ -21,7 +21,7 @@ from tests.support.agents.fakes import WEB, make_tunnel_config
 from tests.support.daemons.box import BGPLB, PYTHON, Box, Daemon, need
 from tests.support.pinned import pinned
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 EDGE = """
 import asyncio, pathlib, sys

@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.daemons.box import BGPLB, PYTHON, Box
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 ADDRESS = "10.99.0.1"
 PATHS = ("/healthz", "/readyz", "/metrics", "/", "/status.json")

@@ -26,6 +26,8 @@ from tests.support.etcd.fake import FakeStore
 from tests.support.leader.model import KEYS, other
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def orchestrators(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Orchestrators]:
@@ -212,6 +214,7 @@ async def test_removing_a_manifest_under_a_running_leader_deletes_its_pool(orche
     )
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("wrapped", [False, True], ids=["plain", "from a task group"])
 def test_known_fatal_error_becomes_an_exit_code(wrapped: bool) -> None:
     async def fails() -> int:
@@ -221,6 +224,7 @@ def test_known_fatal_error_becomes_an_exit_code(wrapped: bool) -> None:
     assert run(fails()) == UNREACHABLE
 
 
+@pytest.mark.quick
 def test_unexpected_daemon_error_propagates() -> None:
     async def fails() -> int:
         raise ZeroDivisionError

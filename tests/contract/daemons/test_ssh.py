@@ -20,7 +20,7 @@ from tests.support.daemons.orchestrators import edge_gateway, write_manifests
 from tests.support.unpacked import Unpacked
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 PYTHON, PACKAGES = os.path.realpath(sys.executable), str(Path(pytest.__file__).parents[1])
 HOME = "/run/laptop/site"

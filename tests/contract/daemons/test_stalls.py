@@ -12,6 +12,8 @@ from orchestrator.status.verdict import verdict
 from tests.contract.daemons.notifying_server import Server
 from tests.support.etcd.cluster import running
 
+pytestmark = pytest.mark.slow
+
 STALL_S = 2
 
 

@@ -18,6 +18,8 @@ from dataplane.watchdog import watchdog as module
 from dataplane.watchdog.watchdog import CHECK_INTERVAL_S, Watchdog
 from orchestrator.tasks.main_loops import main_loop, stuck_loops
 
+pytestmark = pytest.mark.slow
+
 LIMIT = int(module.DAEMON_LIMIT_S / CHECK_INTERVAL_S)
 PRELUDE = """
 import fcntl, os, signal, socket, sys
@@ -166,7 +168,6 @@ def test_a_silent_etcd_is_not_killed_while_it_works_as_in_a_defragmentation(star
     assert not child.survives(LIMIT)
 
 
-@pytest.mark.system
 async def test_a_program_may_take_until_its_deadline(monkeypatch):
     monkeypatch.setattr(programs, "path_of", lambda _: "/bin/sleep")
     task = asyncio.create_task(main_loop()(programs.run)("iptables", "1", deadline_s=60))
@@ -175,6 +176,7 @@ async def test_a_program_may_take_until_its_deadline(monkeypatch):
     await task
 
 
+@pytest.mark.quick
 def test_a_silent_tunnel_makes_progress_while_it_delivers_packets(monkeypatch):
     counts = iter("1223")
     monkeypatch.setattr(procfs, "read", lambda _: next(counts))
@@ -183,6 +185,7 @@ def test_a_silent_tunnel_makes_progress_while_it_delivers_packets(monkeypatch):
     assert [probe.has_progressed() for _ in range(4)] == [True, True, False, True]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("cgroup", "data_dir", "expected"),
     [

@@ -17,6 +17,8 @@ from orchestrator.process import state_file
 from tests.support.kernel.namespaces import need, shell, socket_in, unique
 from tests.support.kernel.refusing_nft import refusing_nft
 
+pytestmark = pytest.mark.slow
+
 NAS, PRINTER, ROUTER = "00:00:5e:00:53:01", "00:00:5e:00:53:02", "00:00:5e:00:53:03"
 RANDOM, OTHER_RANDOM = "9a:00:5e:00:53:11", "d2:00:5e:00:53:12"
 BACKENDS = V4, V6 = "192.168.1.50", "fd00:1::50"

@@ -20,7 +20,10 @@ from tests.contract.kernel.forward_path import SERVICES, forward_path
 from tests.support.etcd.clocks import VirtualClock
 
 PODS = "10.10.0.2", "fd10::2"
-pytestmark = pytest.mark.parametrize(("public", "pod"), list(zip(SERVICES, PODS, strict=True)), ids=["ipv4", "ipv6"])
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.parametrize(("public", "pod"), list(zip(SERVICES, PODS, strict=True)), ids=["ipv4", "ipv6"]),
+]
 
 
 @pytest.fixture

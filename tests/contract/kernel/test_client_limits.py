@@ -22,7 +22,7 @@ from orchestrator.monitor.clients import controller
 from orchestrator.monitor.clients.reporting import client_metrics
 from tests.contract.kernel.router import Router, tcp, udp
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 SIZE, TIME_WAIT = 2048, 7
 ADDRESSES = {
     "public": ("192.0.2.1", "2001:db8::1"),

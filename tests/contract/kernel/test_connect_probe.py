@@ -11,6 +11,8 @@ from tests.support.kernel.tunnel_path import FROM_TO, MTU, TunnelPath, wait_for_
 from tests.support.kernel.tunnel_path import path as path
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 FIREWALL = """
 table inet firewall {{
   chain forward {{

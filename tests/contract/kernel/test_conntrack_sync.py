@@ -28,7 +28,7 @@ from tests.support.kernel.connections import connection
 from tests.support.kernel.namespaces import inside, ip
 from tests.support.waiting import eventually, until
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 
 @pytest.fixture
@@ -237,7 +237,6 @@ async def test_unauthenticated_or_replayed_sync_messages_install_no_conntrack_en
     assert str(SYNC_PORT) not in inside(other, "ss", "-Huln").stdout
 
 
-@pytest.mark.system
 async def test_conntrack_peer_with_the_wrong_key_receives_nothing(gateways: Gateways) -> None:
     one, other = gateways.names
     gateways.power_off(other)
@@ -249,7 +248,6 @@ async def test_conntrack_peer_with_the_wrong_key_receives_nothing(gateways: Gate
     gateways.wait_for_peer(one, state="ok")
 
 
-@pytest.mark.system
 async def test_a_peer_without_a_certificate_gets_no_connection_and_opens_no_other_port(gateways: Gateways) -> None:
     _, other = gateways.names
     gateways.configure(other, peers=(SyncPeer("peer", "10.10.0.1", ""),))
@@ -258,7 +256,6 @@ async def test_a_peer_without_a_certificate_gets_no_connection_and_opens_no_othe
     assert not inside(other, "ss", "-Huln").stdout
 
 
-@pytest.mark.system
 @pytest.mark.timeout(240)
 async def test_connections_survive_a_rolling_upgrade_and_the_rollback(gateways: Gateways, tmp_path: Path) -> None:
     """Each gateway comes back with an empty table, so every step depends on sync between the two versions."""

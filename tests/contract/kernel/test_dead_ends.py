@@ -20,6 +20,8 @@ from tests.support.agents.node_world import node_pool
 from tests.support.kernel.namespaces import converge, inside, ip, need, socket_in
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 POOLS = ("192.0.2.0/26", "2001:db8:2::/64")
 POD = {4: "10.244.1.10", 6: "fd10:244:1::10"}
 USED = {4: "192.0.2.10", 6: "2001:db8:2::10"}

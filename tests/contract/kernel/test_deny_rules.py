@@ -17,7 +17,7 @@ from tests.contract.kernel.forward_path import SERVICES, forward_path
 from tests.support.pinned import unavailable
 from tests.support.repository.pages import read_page
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 ALLOWED, DENIED, POOL = "198.51.100.2", "198.51.100.3", "10.79.0.1"
 PRIVATE = "10.0.0.0/8,172.16.0.0/12,192.168.0.0/16"
 DOCKER = """iptables -N DOCKER-USER; iptables -I FORWARD -i docker0 ! -o docker0 -j ACCEPT

@@ -13,7 +13,7 @@ from tests.support.agents.edge_world import die
 from tests.support.waiting import eventually
 
 __all__ = ["hosts", "site"]
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 TCP, UDP = KINDS
 layouts = pytest.mark.parametrize("mapped", [True, False], ids=["mapped", "routed"])
 

@@ -20,6 +20,8 @@ from orchestrator.gateway.tunnels import TunnelResetter
 from tests.support.dns import Dns, private_dns
 from tests.support.kernel.namespaces import ip, need, unique
 
+pytestmark = pytest.mark.slow
+
 NAME, PORT = "edge.example", 51820
 EDGE, EDGE_IPV6, UNUSED = "203.0.113.1", "2001:db8::1", "203.0.113.9"
 

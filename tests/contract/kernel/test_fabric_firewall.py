@@ -71,7 +71,7 @@ async def test_a_rule_for_new_connections_does_not_admit_untracked_srv6_and_a_ba
     ]
 
 
-@pytest.mark.system
+@pytest.mark.slow
 async def test_ufw_takes_the_rules_for_egress_and_a_later_join_keeps_them(namespace, tmp_path, monkeypatch):
     if not shutil.which("ufw"):
         unavailable("needs ufw")

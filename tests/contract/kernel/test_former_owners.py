@@ -29,7 +29,7 @@ from tests.support.kernel.namespaces import socket_in
 from tests.support.waiting import eventually
 
 __all__ = ["hosts", "site"]
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 TCP, UDP = KINDS
 layouts = pytest.mark.parametrize("mapped", [True, False], ids=["mapped", "routed"])
 

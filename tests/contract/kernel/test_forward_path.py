@@ -22,7 +22,7 @@ from tests.contract.kernel.forward_path import site as site
 from tests.support.kernel.namespaces import inside, socket_in
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 both_hosts = pytest.mark.parametrize("host", ["edge", "gateway"])
 STATEFUL = "policy drop; ct state invalid drop; ct state established,related accept"
 PROBES = 'iifname "bgplb-p0" accept; oifname "bgplb-p0" accept'

@@ -168,7 +168,7 @@ def busybox(tmp_path_factory):
     return next(Unpacked(tmp_path_factory.mktemp("debian"), "busybox").root.glob("**/bin/busybox"))
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_the_script_fails_with_the_ip_of_busybox_and_changes_nothing(host, busybox):
     before = host.state()
     done = host.install(host.inbound, first=f'ip() {{ {busybox} ip "$@"; }}')
@@ -204,7 +204,7 @@ def with_ports(pool, first, last, **changes):
     return replace(pool, forwards=(replace(pool.forwards[1], port=first, end_port=last, to_port=first, **changes),))
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_the_script_works_with_a_new_nft_and_the_awk_of_busybox(host, busybox):
     programs = f'PATH={pinned("nft13")}:$PATH; awk() {{ {busybox} awk "$@"; }}'
     pool = with_ports(host.inbound, 53000, 65535)
@@ -213,7 +213,7 @@ def test_the_script_works_with_a_new_nft_and_the_awk_of_busybox(host, busybox):
     assert reserved(host) == "53000-65535"
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_the_nft_of_debian_11_loads_the_same_rules_also_over_earlier_ones(host):
     assert host.install(host.inbound).returncode == 0
     expected = host.state()
@@ -235,7 +235,7 @@ def reserved(host):
     return host.namespace.run("cat", "/proc/sys/net/ipv4/ip_local_reserved_ports").strip()
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_udp_range_is_reserved_until_the_last_script_releases_it_and_foreign_ports_stay(host):
     host.namespace.run("sysctl", "-w", "net.ipv4.ip_local_reserved_ports=9000,54000")
     assert host.install(with_ports(host.inbound, 53000, 65535)).returncode == 0
@@ -247,14 +247,14 @@ def test_a_udp_range_is_reserved_until_the_last_script_releases_it_and_foreign_p
     assert reserved(host) == "9000,54000" and not list(host.folder.iterdir())
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_range_that_would_leave_the_host_without_ports_is_not_reserved(host):
     done = host.install(with_ports(host.inbound, 10000, 60000))
     assert done.returncode == 0 and "will use exposed UDP ports" in done.stderr
     assert reserved(host) == ""
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_the_restore_command_brings_back_all_that_a_boot_loses(host):
     host.install(with_ports(host.inbound, 53000, 53009))
     restore = host.command("restore")

@@ -20,7 +20,7 @@ from tests.support.kernel.namespaces import inside, need
 from tests.support.kernel.routed_site import RoutedSite, in_folder, is_dropped, script_of_release, source_of
 from tests.support.pinned import pinned
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 GROUP = EdgeGatewaySpec("g", (EdgeSpec("e", "203.0.113.10", 65000),), (), 65001)
 
 

@@ -25,7 +25,7 @@ from orchestrator.gateway.hosted_services import HostedServices
 from tests.support.kernel.namespaces import converge, need
 from tests.support.kernel.routed_site import TABLE, RoutedSite, source_of
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 HOPS = {4: "247.1.2.3", 6: "fd62:6770:6c62:3::7"}
 TUNNELS = {4: "10.77.2.", 6: "fd77:2::"}
 

@@ -34,7 +34,7 @@ FABRIC = {
     "locator": "2001:db8:5001::/48",
 }
 MODELS = {"edge-agent": EdgeAgentConfig, "node-agent": NodeAgentConfig}
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(autouse=True)

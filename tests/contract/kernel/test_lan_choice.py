@@ -9,7 +9,7 @@ import pytest
 from dataplane.host.namespace import in_namespace
 from tests.support.kernel.namespaces import inside, ip, need
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 ASKS = "asks"
 MASQUERADE = 'oifname "wan0" masquerade'

@@ -14,6 +14,8 @@ from orchestrator.process.clock import BootClock
 from tests.support.kernel.namespaces import ip
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 NEAR, OTHER, ABSENT = "10.10.0.2", "fd10::2", "10.10.0.9"
 
 

@@ -16,6 +16,8 @@ from orchestrator.gateway.self_fencing import EXPIRY_LAG_S, MARGIN_S
 from tests.support.kernel.namespaces import inside, ip, need, wire
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 LEASED = Address("tunnel0", "10.77.0.1/31")
 PERMANENT = Address("tunnel0", "10.77.0.254/32")
 
@@ -78,6 +80,7 @@ async def test_leased_address_expires_within_the_safety_margin(machine: Machine)
     assert late_s < MARGIN_S
 
 
+@pytest.mark.quick
 def test_safety_margin_covers_the_kernels_expiry_lag() -> None:
     assert EXPIRY_LAG_S < MARGIN_S
 

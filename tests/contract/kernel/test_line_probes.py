@@ -28,6 +28,8 @@ from tests.support.agents.fakes import make_tunnel_config
 from tests.support.kernel.namespaces import inside, need
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 TUNNEL = make_tunnel_config("edge", "edge-1").tunnels[0]
 MOVED = "tunnel moved to the line of new flows"
 ADDRESSES = {  # the edge, the main line, the backup line, the router's LAN, the gateway, the prefix length
@@ -249,6 +251,7 @@ async def test_a_tunnel_keeps_its_port_if_the_new_one_is_taken(site: TwoLineRout
     assert (await site.source(), (await gateway.state()).listen_port) == (site.backup, port)
 
 
+@pytest.mark.quick
 def test_merged_datagrams_are_relayed_one_by_one() -> None:
     parts = [b"\4\0\0\0abcd" + bytes([n]) * size for n, size in enumerate((100, 100, 24))]
     assert list(messages(b"".join(parts))) == parts

@@ -22,7 +22,7 @@ from tests.contract.kernel.ipvs_gateways import (
 from tests.contract.kernel.sync_gateways import PORT, SERVER, SERVER_IPV6, two_gateways
 from tests.support.kernel.namespaces import inside, ip
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 FORWARDS = f"""table inet forwards {{
   chain in {{

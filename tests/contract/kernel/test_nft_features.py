@@ -18,6 +18,8 @@ from tests.support.kernel.namespaces import inside, need
 from tests.support.kernel.refusing_nft import refusing_nft
 from tests.support.pinned import pinned
 
+pytestmark = pytest.mark.slow
+
 BUILT_IN = {"bitwise", "byteorder", "cmp", "dynset", "exthdr", "immediate", "lookup", "meta", "payload", "range", "rt"}
 """The expressions that are part of nf_tables itself, as `nft --debug=netlink` names them."""
 KINDS = {"hash": "jhash", "masq": "masquerade", "connlimit": "ct count", "objref": "named counter", "notrack": "ct"}
@@ -54,6 +56,7 @@ async def test_every_expression_of_the_generated_rules_is_built_in_or_recognised
     assert seen == {each.name for each in FEATURES}
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("feature", FEATURES, ids=lambda each: each.name)
 def test_a_trial_uses_its_feature_and_otherwise_only_its_bases(feature):
     bases, each = set(), feature
@@ -96,6 +99,7 @@ async def test_only_the_most_basic_missing_features_of_a_script_are_named(
     assert await missing(used_by(script), namespace) == expected
 
 
+@pytest.mark.quick
 async def test_a_namespace_that_cannot_be_entered_is_an_error_not_a_missing_feature():
     need("nft")
     with pytest.raises(KernelRefused) as caught:
@@ -103,6 +107,7 @@ async def test_a_namespace_that_cannot_be_entered_is_an_error_not_a_missing_feat
     assert caught.value.errno == errno.ENOENT
 
 
+@pytest.mark.quick
 def test_the_advice_names_modules_and_options():
     assert advice([JHASH]) == "the kernel lacks the module nft_hash (CONFIG_NFT_HASH)"
     assert advice([CT_MARK, JHASH]).startswith("the kernel lacks ct mark (CONFIG_NF_CONNTRACK_MARK) and the module ")

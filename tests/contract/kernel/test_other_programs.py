@@ -12,7 +12,7 @@ from orchestrator.config.node_agent import NodeAgentConfig
 from orchestrator.doctor.network import check_unreadable_rules
 from tests.contract.kernel.forward_path import MASK, SERVICES, forward_path
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 needs_iptables = pytest.mark.skipif(not shutil.which("iptables-nft"), reason="needs iptables-nft")
 IPV4 = SERVICES[:1]
 POD = ("10.10.0.2",)

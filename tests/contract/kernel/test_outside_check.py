@@ -31,6 +31,8 @@ from tests.support.agents.fakes import make_tunnel_config
 from tests.support.kernel.namespaces import inside, need, socket_in
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 PUBLIC, PUBLIC_IPV6, EXTRA, CLIENT = "203.0.113.10", "2001:db8:113::10", "203.0.113.11", "198.51.100.2"
 TUNNEL = replace(make_tunnel_config("edge", "edge-1").tunnels[0], endpoint=PUBLIC)
 WEB = PortMapping("", "tcp", 443, 443, "10.79.0.1")
@@ -250,6 +252,7 @@ async def test_a_gateway_that_cannot_act_as_a_client_raises_nothing(site, mappin
     assert not site.check.faults()
 
 
+@pytest.mark.quick
 def test_a_malformed_or_oversized_request_is_ignored():
     request = outside.Request(7, PUBLIC_IPV6, True, (("tcp", 443), ("udp", 53)))
     body = request.encode()

@@ -19,7 +19,7 @@ from orchestrator.monitor.path.inspector import Inspector
 from orchestrator.monitor.path.traffic import HOLD_S
 from tests.contract.kernel.forward_path import SERVICES, forward_path
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 RESTING = {"edge": {"forwarded", "output", "arrivals"}, "gateway": {"client_replies", "output", "arrivals"}}
 CHECKS = 'iifname "bgplb-p0" accept; oifname "bgplb-p0" accept'
 both_hosts = pytest.mark.parametrize("host", sorted(RESTING))

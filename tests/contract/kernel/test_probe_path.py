@@ -31,6 +31,8 @@ from tests.support.kernel.tunnel_path import (
 from tests.support.kernel.tunnel_path import path as path
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def without_rule(wanted: KernelState) -> KernelState:
     """The policy rule that reads the mark is gone; the source rule stays."""

@@ -18,7 +18,7 @@ from tests.support.kernel.namespaces import socket_in
 from tests.support.unpacked import Unpacked
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(1800)]
 
 DAY_S = 86_400
 PORTS = {"sshd": 22, "master": 25, "mariadbd": 3306, "postgres": 5432}

@@ -15,7 +15,7 @@ from orchestrator.gateway.reply_guard import CLOSED_FOR_S, end_flows
 from tests.support.kernel.namespaces import need
 from tests.support.kernel.routed_site import SILENCE_S, TABLE, RoutedSite, is_dropped, source_of
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 PORT = 8080
 FLUSH = "nft flush ruleset"

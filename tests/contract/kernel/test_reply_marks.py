@@ -14,7 +14,7 @@ from tests.contract.kernel.forward_path import site as site
 from tests.support.kernel.namespaces import inside, need
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 CURRENT = GatewayRules((MarkedTunnel("bgplb-e0", MARK),), MASK, 1280).ruleset()
 RELEASED = CURRENT.replace('"prio": -149', '"prio": -150').replace('"prio": -101', '"prio": -100')
 TAILSCALE = "ct state established,related meta mark set ct mark & 0x00ff0000"

@@ -31,7 +31,7 @@ from orchestrator.gateway.resets import dead_end_test
 from tests.contract.kernel.reset_guard import install
 from tests.support.kernel.namespaces import need, shell, socket_in
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 FORMS = {4: "10.{}.0.{}", 6: "fd00:{}::{}"}
 PORT, NAT_PORTS, TUNNEL = 9000, range(1024, 32768), "bgplb-e0"
 MASK, EDGE_MARK, USUAL_MARK = 0xFF00_0000, 0x0100_0000, 0xFE00_0000
@@ -306,6 +306,7 @@ async def test_a_gateway_that_has_rebooted_resets_a_backend_that_still_sends(sit
     assert is_reset(hidden[1])
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("body", [b"", b"\0", b"\x0c" + bytes(11), b"\x0d" + bytes(13), b"\x24" + bytes(48)])
 def test_a_malformed_request_names_no_connection(body):
     assert resets.decode_request(resets.MAGIC + body) == []

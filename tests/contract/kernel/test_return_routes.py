@@ -18,7 +18,7 @@ from tests.support.kernel.namespaces import inside, ip, need, socket_in
 
 pytestmark = [
     pytest.mark.root,
-    pytest.mark.system,
+    pytest.mark.slow,
     pytest.mark.parametrize(("version", "form", "bits"), [(4, "10.0.{}.{}", 24), (6, "fd10:{}::{}", 64)]),
 ]
 

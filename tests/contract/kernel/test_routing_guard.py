@@ -32,7 +32,7 @@ from orchestrator.site import routing
 from tests.support.kernel.namespaces import inside, need, shell, socket_in
 from tests.support.kernel.refusing_nft import refusing_nft
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 QUIET = "sysctl -q net.ipv4.ip_forward=0 net.ipv6.conf.default.accept_dad=0 net.ipv4.conf.all.rp_filter=2"
 FAR = {4: "198.51.100.1", 6: "2001:db8:51::1"}
@@ -387,6 +387,7 @@ async def test_the_table_does_not_turn_conntrack_on(site, monkeypatch):
     assert usage().entries == 0
 
 
+@pytest.mark.quick
 def test_a_host_with_many_subnets_gets_no_policy_rules():
     def rules(count):
         return backstop({f"eth{n}": [ip_network(f"10.0.{n}.0/24")] for n in range(count)}, [4]).rules
@@ -394,6 +395,7 @@ def test_a_host_with_many_subnets_gets_no_policy_rules():
     assert (len(rules(1)), len(rules(2)), len(rules(MAX_PAIRS))) == (0, 4, 0)
 
 
+@pytest.mark.quick
 def test_a_gateway_routes_for_its_outbound_hosts_and_those_that_see_their_clients():
     hidden, seen = (Forward("10.79.0.1", "tcp", n, n, f"192.168.1.{n}", n, masquerade=n == 20) for n in (20, 21))
     fields = {"forwards": (hidden, seen), "outbound": (SourceNat("192.168.1.22/32", "10.79.0.1"),)}

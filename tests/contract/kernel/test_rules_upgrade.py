@@ -15,7 +15,7 @@ from tests.contract.kernel.agent_start import PORT, PUBLIC
 from tests.contract.kernel.forward_path import forward_path
 from tests.support.releases import PREVIOUS, REPOSITORY, unpack
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 SOURCES = "fsm", "dataplane", "birdctl", "orchestrator"
 
 

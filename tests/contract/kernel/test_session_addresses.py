@@ -35,7 +35,7 @@ from orchestrator.tasks.idle import Pace
 from tests.support.kernel.namespaces import announce_address, inside, ip, socket_in
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 ADDRESSES = ("10.10.0.200", "fd10::200")
 TUNNEL, EDGE, GATEWAY = "bgplb-e0", "10.77.0.0", "10.77.0.1"
@@ -162,7 +162,6 @@ async def test_session_addresses_released_just_after_a_takeover_are_no_longer_lo
     assert ADDRESSES[1] not in ip("-6", "route", "show", "table", "local"), "not even an expired route is left"
 
 
-@pytest.mark.system
 async def test_a_former_owner_holds_them_in_silence_until_the_pool_is_back_on_its_lan(hosts):
     for address in ADDRESSES:  # as the agent's previous process left them
         ip("address", "add", address, "dev", "lan0", *(["nodad"] if ":" in address else []), "preferred_lft", "0")

@@ -22,7 +22,7 @@ from tests.support.kernel.namespaces import inside
 from tests.support.pinned import unavailable
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 FIREWALLS = {
     "nftables": """nft 'table ip own { chain in { type filter hook input priority 0; policy drop; tcp dport 22 accept; }
         chain through { type filter hook forward priority 0; policy drop; }; }'""",

@@ -22,7 +22,7 @@ from tests.contract.kernel.spreading_edge import CLIENTS, CONFIG, TUNNELS, site
 from tests.support.kernel.namespaces import converge
 
 __all__ = ["site"]
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 DEVICES = [f"bgplb-{tunnel.name}" for tunnel in TUNNELS]
 
 

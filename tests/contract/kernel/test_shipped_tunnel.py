@@ -17,6 +17,8 @@ from tests.support.kernel import tunnel_path
 from tests.support.kernel.namespaces import inside, ip, socket_in
 from tests.support.pinned import pinned
 
+pytestmark = pytest.mark.slow
+
 RECEIVE = """
 import random, socket
 socket.setdefaulttimeout(20)

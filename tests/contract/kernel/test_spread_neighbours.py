@@ -6,6 +6,8 @@ from fsm.records.forwarding import PortMapping
 from tests.contract.kernel.forward_path import SERVICES
 from tests.contract.kernel.spreading_edge import CLIENTS, site
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["site"]
 
 RESTORE_MARK = """nft 'table inet vpn { chain c { type filter hook prerouting priority mangle

@@ -7,6 +7,10 @@ import subprocess
 import sys
 import time
 
+import pytest
+
+pytestmark = pytest.mark.slow
+
 STOP_S = 3.0
 INTERVAL_S = 0.25
 DAEMON = f"""

@@ -18,7 +18,7 @@ from orchestrator.egress.collisions import SourceNat, find_collisions
 from tests.support.kernel.namespaces import inside, ip, need, socket_in
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 FORMS = {4: ("10.{}.0.{}", 24), 6: ("fd00:{}::{}", 64)}
 
 

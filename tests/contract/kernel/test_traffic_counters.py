@@ -28,6 +28,8 @@ from orchestrator.store.schema.records import encode
 from tests.contract.kernel.forward_path import POOLS, SERVICES, ForwardPath, forward_path
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 PORT, PAYLOAD = 5000, 100
 SIZE = {4: PAYLOAD + 28, 6: PAYLOAD + 48}
 NOTHING = ((0, 0, 0), (0, 0, 0))

@@ -83,7 +83,7 @@ def test_standby_answers_for_a_dead_owner(gateways):
         wait_for_matches(gateways, other, start_ms, lambda found: found and found[0].translation.end_ms)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_refused_connections_reach_both_logs_although_their_events_are_merged(gateways):
     start_ms, process, ports = now_ms(), gateways.process(gateways.names[0]), set()
     os.kill(process, signal.SIGSTOP)
@@ -101,7 +101,7 @@ def test_refused_connections_reach_both_logs_although_their_events_are_merged(ga
         assert all(each.translation.start_ms == each.translation.end_ms for each in matches)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_owner_logs_icmp_and_protocols_without_ports_and_finds_them_again_after_a_restart(gateways):
     one, _ = gateways.names
     for rule in (f"meta l4proto icmp snat ip to {PUBLIC}:7", f"snat ip to {PUBLIC}"):
@@ -123,7 +123,7 @@ def test_owner_logs_icmp_and_protocols_without_ports_and_finds_them_again_after_
     assert logged(restarted_ms) == expected
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_stall_is_a_gap_and_the_scan_finds_what_began_in_it(gateways):
     one, _ = gateways.names
     process = gateways.process(one)
@@ -139,7 +139,7 @@ def test_stall_is_a_gap_and_the_scan_finds_what_began_in_it(gateways):
     assert [gap.reason for gap in ask(gateways, one, start_ms + 3000, start_ms + 3100).gaps] == [STALLED]
 
 
-@pytest.mark.system
+@pytest.mark.slow
 async def test_sync_goes_on_while_the_log_cannot_be_written(gateways):
     one, other = gateways.names
     for name in gateways.names:

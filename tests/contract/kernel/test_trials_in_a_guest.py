@@ -8,7 +8,7 @@ from bgplb_lab import usermode
 
 from dataplane.kernel_needs import GATEWAY, TENANTS
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 
 def test_a_kernel_that_carries_egress_passes_its_trials(tmp_path):

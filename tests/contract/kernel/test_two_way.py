@@ -13,7 +13,7 @@ from tests.support.kernel.namespaces import need
 from tests.support.kernel.routed_site import RoutedSite, is_dropped, source_of
 from tests.support.waiting import eventually
 
-pytestmark = [pytest.mark.root, pytest.mark.system]
+pytestmark = [pytest.mark.root, pytest.mark.slow]
 with_and_without_outbound = pytest.mark.parametrize("outbound", [False, True], ids=["plain", "outbound"])
 
 

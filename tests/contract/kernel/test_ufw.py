@@ -20,7 +20,7 @@ from tests.support.kernel.docker_gateway import DOCKER
 from tests.support.pinned import unavailable
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 
 @pytest.fixture(autouse=True)

@@ -10,7 +10,7 @@ from dataplane.host.namespace import in_namespace
 from dataplane.probe.uplink_client import uplink_client
 from tests.contract.kernel.forward_path import SERVICES, forward_path
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 
 async def attempt(site, version, executor=None):

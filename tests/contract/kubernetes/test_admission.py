@@ -16,6 +16,8 @@ from tests.support.config.texts import EDGE_GATEWAY
 from tests.support.kubernetes.cluster import ControlPlane, Refused
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def guarded(api: ControlPlane) -> Iterator[ControlPlane]:
@@ -43,6 +45,7 @@ def guarded(api: ControlPlane) -> Iterator[ControlPlane]:
     api.kubectl("delete", "--wait=false", "namespace", "adm-web", "adm-db")
 
 
+@pytest.mark.smoke
 def test_admission_rejects_a_prefix_that_overlaps_another_pool(guarded: ControlPlane) -> None:
     said = refusal(guarded, pool("adm-other", "192.0.2.64/26", "192.0.2.32/27"))
     assert "spec.addresses: must be a prefix that does not overlap 192.0.2.0/26 of EIPPool/adm-pool" in said

@@ -15,6 +15,8 @@ from tests.contract.kubernetes.conftest import running
 from tests.support.kubernetes.cluster import ControlPlane, Refused
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 ADDRESSES = "metallb.io/loadBalancerIPs"
 OPEN_PREFIX = "192.0.2.96/27"
 RESERVATION = {"address": "192.0.2.9", "namespace": "default", "name": "mail"}

@@ -16,6 +16,8 @@ from tests.contract.kubernetes.chart import ALL_PODS, CHART, helm, objects
 from tests.support.monitoring_files import ALERTS
 from tests.support.pinned import pinned
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 
 @pytest.mark.parametrize(("given", "expected"), [("", f"bgplb:{RELEASE}"), ("example.net/own:1", "example.net/own:1")])
 def test_every_container_has_the_releases_image_unless_another_is_given(given: str, expected: str) -> None:
@@ -166,6 +168,7 @@ def test_chart_renders_the_same_objects_with_an_earlier_releases_values_file(tmp
     assert old == new != ""
 
 
+@pytest.mark.quick
 def test_no_rule_uses_a_cel_function_that_is_broken_in_kubernetes_1_32() -> None:
     assert (CHART.parent / "base" / "objects.yaml").read_text().count("containsCIDR") == 0
 

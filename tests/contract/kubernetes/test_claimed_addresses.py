@@ -25,6 +25,8 @@ from tests.contract.kubernetes.metallb import cluster, operator
 from tests.support.kubernetes.generated_services import manifest
 from tests.support.kubernetes.kubectl import METALLB, OURS, WEB, address, annotations, ready, reason
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["cluster", "operator"]
 
 

@@ -19,6 +19,8 @@ from tests.support.kubernetes.kubectl import GROUP, METALLB, OURS, WEB, conditio
 from tests.support.leader.model import KEYS
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["fake_server", "operator_on_fake_api"]
 TEAM, KEY = POLICIES.in_namespace("team"), KEYS.spec(POLICIES.kind, "team.web")
 HASHED, OTHER = rank("team.web", ("out-1", "out-2"))

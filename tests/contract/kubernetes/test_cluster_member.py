@@ -43,6 +43,8 @@ from tests.support.etcd.server import server as server
 from tests.support.kubernetes.cluster import ControlPlane
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 NAMESPACE = "joining"
 
 

@@ -56,6 +56,8 @@ from tests.support.leader.model import KEYS, other
 from tests.support.leader.registrations import KEY as STATUS_KEY
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["config", "fake_server", "operator_on_fake_api", "real"]
 
 
@@ -140,6 +142,7 @@ async def test_deny_and_limit_reach_the_stored_pool(operator: Operator) -> None:
     assert operator.orchestrators.world.read(KEYS.spec("EIPPool", "web"), PoolSpec).port_mappings == (expected,)
 
 
+@pytest.mark.quick
 async def test_failover_is_published_to_the_pool_status(operator: Operator) -> None:
     await operator.serving()
     owner = operator.orchestrators.state()[1]
@@ -596,7 +599,6 @@ async def stuck_tasks() -> str:
     return " ".join(stuck_loops(3).values())
 
 
-@pytest.mark.system
 async def test_the_watchdog_tells_stuck_tasks_from_resting_ones(operator_on_fake_api, monkeypatch) -> None:
     operator, server = operator_on_fake_api
     server.refuse = lambda request: refusal(429, **{"Retry-After": "600"}) if "cilium" in request.path else None

@@ -27,6 +27,8 @@ from tests.support.kubernetes.generated_services import POOL_SPECS, SHARING, add
 from tests.support.kubernetes.kubectl import METALLB, OURS, address, annotations, reason, wait_for_address
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["cluster", "operator", "pools"]
 FIRST, SECOND, RESERVED = "192.0.2.128", "192.0.2.129", "192.0.2.140"
 either_policy = pytest.mark.parametrize("policy", ["SingleStack", "PreferDualStack"])

@@ -31,6 +31,8 @@ from tests.support.kubernetes.kubectl import METALLB, OURS, address, annotations
 from tests.support.leader.model import KEYS
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["cluster", "operator"]
 
 

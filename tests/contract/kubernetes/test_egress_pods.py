@@ -14,6 +14,8 @@ from tests.contract.kubernetes.chart import ABSENT, CHART, helm, objects, option
 from tests.support.kubernetes.cluster import ControlPlane
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 NODE_1, GW_A = "compute/perNode/node-1/egress", "gateways/perNode/gw-a/egress"
 
 

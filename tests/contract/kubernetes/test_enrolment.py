@@ -27,6 +27,8 @@ from tests.support.etcd.guarded import SecuredEtcd
 from tests.support.kubernetes.cluster import ControlPlane
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 LIMIT_S = 60.0
 Run = Callable[..., subprocess.Popen[bytes]]
 
@@ -142,6 +144,7 @@ def test_enroller_works_after_the_root_certificate_in_its_secret_has_expired(
         accounts.kubectl("delete", "csr/late", "node/late")
 
 
+@pytest.mark.quick
 def test_node_certificate_is_renewed_at_half_its_lifetime() -> None:
     key, now = new_key(), datetime.now(UTC)
     ca = trustme.CA()

@@ -35,6 +35,8 @@ from tests.support.kubernetes.kubectl import (
 from tests.support.leader.model import KEYS, other
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["nodes", "operator"]
 
 WEBHOOKS = "/apis/admissionregistration.k8s.io/v1/validatingwebhookconfigurations"

@@ -21,6 +21,8 @@ from tests.support.kubernetes.kubectl import (
     wait_for_address,
 )
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["cluster", "operator"]
 WEB, FIRST, SECOND = {POOL_ANNOTATION: "web"}, "192.0.2.8", "192.0.2.9"
 

@@ -22,6 +22,8 @@ from orchestrator.site.servers.edges import cluster_commands
 from tests.contract.kubernetes.chart import CHART, helm, objects
 from tests.support.kubernetes.cluster import ControlPlane
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 SERVER = "--set=server=203.0.113.10:8443"
 HOOKS = "--set=uninstallHooks=true"
 HOST = NodeFiles(Path("/host"))

@@ -35,7 +35,7 @@ from tests.support.releases import PREVIOUS, unpack
 from tests.support.repository.pages import read_page
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 OWN, SPARES = (IDENTITY.name, LOGINS.name), (IDENTITY.spare, LOGINS.spare)
 FORCE = ("--force-replace", "--server-side=false")

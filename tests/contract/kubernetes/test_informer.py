@@ -21,6 +21,8 @@ from tests.contract.kubernetes.fake_api import refusal, serving
 from tests.support.agents.fakes import RealClock
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 Answer = Callable[[web.Request], Any]
 
 
@@ -133,6 +135,7 @@ async def test_informer_sees_a_restore_whatever_its_revision(tmp_path, monkeypat
         assert [each.spec["n"] for each in found.objects.values()] == ["other", 2]
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("cut_after_s", "most"), [(3600, 0), (50, 0), (35, 2), (20, 2), (5, 2), (0.1, 720)])
 def test_lists_in_an_idle_hour_behind_a_load_balancer_that_cuts_watches(cut_after_s, most):
     schedule, now_s, lists = WatchSchedule(informer.WATCH_TIMEOUT_S), 0.0, 0
@@ -224,6 +227,7 @@ async def test_informer_caches_our_own_write_and_ignores_older_events(tmp_path: 
         assert found.objects["", "a"].spec == {"n": 12}
 
 
+@pytest.mark.quick
 async def test_api_client_reloads_credentials_after_a_401(tmp_path: Path) -> None:
     server = Server(refusal(401), page())
     async with server.api(tmp_path) as api:
@@ -240,6 +244,7 @@ async def _echo(request: web.Request) -> web.Response:
     return web.Response(text=request.headers.get("Authorization", ""))
 
 
+@pytest.mark.quick
 async def test_unreachable_api_server_gives_a_one_line_error(tmp_path: Path) -> None:
     async with Server().api(tmp_path) as api:
         pass
@@ -250,7 +255,6 @@ async def test_unreachable_api_server_gives_a_one_line_error(tmp_path: Path) -> 
     await api.close()
 
 
-@pytest.mark.system  # it waits for real timeouts
 async def test_timeout_of_an_earlier_api_call_does_not_abort_a_later_one(tmp_path: Path) -> None:
     """The previous call's timeout must not keep running while the connection is idle."""
 
@@ -283,6 +287,7 @@ async def test_a_late_response_to_a_write_does_not_bring_back_a_deleted_object(t
         assert names(found) == {"b"}
 
 
+@pytest.mark.quick
 async def test_an_error_whose_body_never_comes_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async def answer(request: web.Request) -> None:
         await web.StreamResponse(status=503).prepare(request)

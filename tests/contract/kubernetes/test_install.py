@@ -23,6 +23,8 @@ from tests.support.repository.pages import install_steps, read_page
 from tests.support.repository.sources import REPOSITORY
 from tests.support.waiting import eventually, until
 
+pytestmark = pytest.mark.slow
+
 PAGE, MANUAL = read_page("docs/start/kubernetes.md"), read_page("docs/guides/kubernetes-manual.md")
 RESTRICTED = "pod-security.kubernetes.io/enforce=restricted"
 

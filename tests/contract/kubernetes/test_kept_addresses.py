@@ -22,6 +22,8 @@ from tests.contract.kubernetes.metallb import cluster, operator
 from tests.support.kubernetes.generated_services import POOL_SPECS, addresses_of, generate, manifest
 from tests.support.kubernetes.kubectl import METALLB, OURS, address, annotations, reason
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["cluster", "operator", "pools"]
 
 

@@ -26,7 +26,7 @@ from tests.support.kubernetes.kubectl import (
 )
 from tests.support.leader.model import KEYS
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 
 @pytest.fixture

@@ -33,9 +33,12 @@ from tests.support.pinned import pinned
 from tests.support.repository.pages import pages, read_page
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 PAGE = read_page("docs/guides/load-balancers.md")
 
 
+@pytest.mark.quick
 def test_the_lab_runs_metallb_with_the_manuals_values() -> None:
     (values,) = map(yaml.safe_load, read_page("docs/start/kubernetes.md").section("MetalLB").blocks("yaml"))
     assert values == metallb.VALUES
@@ -50,6 +53,7 @@ def test_the_manual_installs_the_metallb_chart_that_the_tests_use() -> None:
     assert command in read_page("docs/start/kubernetes.md").section("MetalLB").text
 
 
+@pytest.mark.quick
 def test_every_service_in_the_manual_has_metallbs_class() -> None:
     blocks = [block for page in pages() for language in ("sh", "yaml") for block in page.blocks(language)]
     services = [block for block in blocks if re.search(r'type"?: "?LoadBalancer|/eip-pool"?:', block)]
@@ -68,6 +72,7 @@ CLASSED = replace(CLASSLESS, controllers={"lb": "mine"})
 ONLY_PUBLIC = replace(CLASSLESS, address_pools=[PUBLIC])
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(
     ("cluster", "service", "said"),
     [

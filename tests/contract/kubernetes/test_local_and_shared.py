@@ -20,6 +20,8 @@ from tests.support.kubernetes.kubectl import GROUP, WEB, condition_of, query_orc
 from tests.support.leader.model import KEYS, other
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["real"]
 
 OURS, PODS = SERVICES.in_namespace("kube-public"), SLICES.in_namespace("kube-public")

@@ -30,6 +30,8 @@ from tests.support.kubernetes.kubectl import (
 )
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["cluster", "operator"]
 
 KINDS = (POOLS, GROUPS, PEERS, ROUTES, METALLB, SERVICES)

@@ -11,6 +11,8 @@ import yaml
 from tests.contract.kubernetes.chart import ALL_PODS, CHART, SERVER, helm, objects
 from tests.support.kubernetes.cluster import ControlPlane
 
+pytestmark = pytest.mark.slow
+
 ENABLED = "--set=networkPolicies.enabled=true"
 NARROWED = (
     "networkPolicies.apiServerPorts={16443},networkPolicies.apiServerCIDRs={10.0.0.0/29},"

@@ -13,7 +13,7 @@ from orchestrator.process.clock import BootClock
 from tests.contract.kubernetes.chart import objects
 from tests.support.waiting import eventually
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 
 NAMESPACE, ADDRESS = "outbound-agent", "10.244.1.5"
 

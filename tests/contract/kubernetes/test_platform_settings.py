@@ -106,6 +106,7 @@ spec:
 FELIX = {"apiVersion": "crd.projectcalico.org/v1", "kind": "FelixConfiguration", "metadata": {"name": "default"}}
 
 
+@pytest.mark.slow
 def test_doctor_checks_a_cluster_before_and_after_the_installation(
     own_kubernetes: ControlPlane, tmp_path: Path
 ) -> None:

@@ -5,7 +5,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.pinned import pinned
+
+pytestmark = pytest.mark.slow
 
 
 def kubectl(*words: str) -> subprocess.CompletedProcess[str]:

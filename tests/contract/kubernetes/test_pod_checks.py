@@ -17,6 +17,8 @@ from tests.support.kubernetes.kubectl import OURS, Operator, query_orchestrator
 from tests.support.leader.model import KEYS, other
 from tests.support.waiting import eventually
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["nodes", "operator"]
 
 POD = "10.244.3.5"

@@ -14,6 +14,8 @@ from tests.support.repository.pages import install_steps
 from tests.support.repository.sources import REPOSITORY
 from tests.support.sites.built import in_release_script
 
+pytestmark = pytest.mark.slow
+
 IMAGE = "registry.example.net:5000/net/bgplb"
 
 
@@ -31,6 +33,7 @@ def rendered(release, step):
     return list(filter(None, yaml.load_all(output, yaml.CSafeLoader)))
 
 
+@pytest.mark.quick
 def test_the_installation_has_at_most_six_steps_and_needs_no_clone():
     assert 0 < len(install_steps()) <= 6
     assert not [line for step in install_steps() for line in step if "deploy/" in line or line.startswith("make ")]

@@ -11,6 +11,8 @@ from orchestrator.kube.enrolment.enroller import REQUESTS, SIGNER
 from orchestrator.kube.metallb.advertisements import resources
 from tests.support.kubernetes.cluster import ControlPlane
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 METALLB = Resource("metallb.io/v1beta1", "IPAddressPool", "ipaddresspools", "metallb-system")
 VERBS = ("get", "list", "watch", "create", "update", "patch", "delete", "deletecollection", "escalate", "bind")
 Calls = Mapping[tuple[Resource, str], Sequence[str]]

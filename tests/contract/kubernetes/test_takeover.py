@@ -30,6 +30,8 @@ from tests.support.kubernetes.kubectl import (
     reason,
 )
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["cluster", "operator"]
 
 L2, BGP = resources("metallb-system")

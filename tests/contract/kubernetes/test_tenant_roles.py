@@ -10,6 +10,8 @@ from tests.contract.kubernetes.chart import CHART, objects
 from tests.support.kubernetes.cluster import ControlPlane, Refused
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 GROUP = "networking.example.net"
 WRITERS, READERS = ("admin", "edit", "bgplb-tenant-edit"), ("view", "bgplb-tenant-view")
 READ, WRITE = {"get", "list", "watch"}, {"create", "update", "patch", "delete", "deletecollection"}

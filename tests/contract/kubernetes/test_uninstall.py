@@ -24,6 +24,8 @@ from tests.support.kubernetes.kubectl import GROUP, OURS, WEB, Operator, address
 from tests.support.repository.pages import read_page
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.slow
+
 PAGE = read_page("docs/guides/daily-kubernetes.md")
 POLICY = POLICIES.in_namespace("default")
 KINDS = ",".join(each.plural for each in (POOLS, GROUPS, NETWORK_GATEWAYS, POLICIES, PEERS, ROUTES))

@@ -3,7 +3,7 @@
 import pytest
 from bgplb_lab.benchmarks import by_hand, instructions
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
 
 RULES = "".join(f"ip saddr 192.0.2.{number % 250} drop\n" for number in range(1000))
 FILTER = f"table ip more {{\nchain forward {{\ntype filter hook forward priority 0;\n{RULES}}}\n}}\n"

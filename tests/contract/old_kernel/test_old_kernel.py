@@ -9,7 +9,7 @@ from bgplb_lab.old_kernel import machine
 from tests.contract.old_kernel import checks, site
 
 TIMEOUT_S = 1200
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(TIMEOUT_S + 300)]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(TIMEOUT_S + 300)]
 
 
 def run_checks(module, folder):

@@ -12,7 +12,7 @@ from orchestrator.process.hardening import EDGE, NODE, ORCHESTRATOR, Privileges
 from tests.support.daemons.box import PYTHON, REPOSITORY, Box, Daemon, need
 from tests.support.daemons.saved_state import write_saved_state
 
-pytestmark = [pytest.mark.root]
+pytestmark = [pytest.mark.slow, pytest.mark.smoke, pytest.mark.root]
 
 ROLES = [("orchestrator", ORCHESTRATOR), ("edge-agent", EDGE), ("node-agent", NODE)]
 

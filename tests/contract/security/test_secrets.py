@@ -17,7 +17,7 @@ from tests.support.etcd.guarded import PRINCIPAL_FLAGS, Login, SecuredEtcd
 from tests.support.every_command import NON_LAB_COMMANDS
 from tests.support.name_server import KEY_FILE, NAME, SECRET, Knot
 
-pytestmark = [pytest.mark.root]
+pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 
 RAW_MARKER = "marker of a private key"
@@ -434,6 +434,7 @@ def test_daemons_leak_no_secret_at_work_or_on_errors(deployment: RecordedSite) -
     assert_no_leak(deployment)
 
 
+@pytest.mark.quick
 def test_secret_leak_tests_cover_every_command() -> None:
     """Add a new command to COMMANDS. `tests/e2e/secure_a_site/test_secrets.py` covers the lab's commands."""
     cleanups = ("node-agent isolate", *(f"{role} cleanup" for role in AGENTS))

@@ -12,6 +12,8 @@ from orchestrator.cli.main import app
 from orchestrator.process.hardening import EDGE, NODE, ORCHESTRATOR, Privileges
 from tests.support.pinned import unavailable
 
+pytestmark = pytest.mark.smoke
+
 FOLDER = Path(__file__).resolve().parents[3] / "deploy" / "systemd"
 UNITS = sorted(FOLDER.glob("*.service"))
 DAEMONS = {"orchestrator": ORCHESTRATOR, "edge-agent": EDGE, "node-agent": NODE}
@@ -25,6 +27,7 @@ def setting(text: str, name: str) -> list[str]:
     return re.findall(rf"^{name}=(.*)$", text, re.M)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unit", sorted(FOLDER.glob("bgplb-*")), ids=lambda unit: unit.name)
 def test_systemd_analyze_accepts_each_unit(unit: Path, tmp_path: Path) -> None:
     if shutil.which("systemd-analyze") is None:

@@ -16,7 +16,7 @@ from tests.support.config.egress_texts import FABRIC, HEAD, LAN
 from tests.support.daemons.box import REPOSITORY, need
 from tests.support.sites.systemd_machine import SystemdMachine
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(600)]
 
 UNITS = REPOSITORY / "deploy" / "systemd"
 ETCD = {"endpoints": ["http://10.99.0.1:2379"], "allow_plaintext": True}

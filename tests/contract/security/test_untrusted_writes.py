@@ -50,7 +50,7 @@ PAUSE_S = 0.01
 MAX_SLOWDOWN = 4.0
 """The factor by which a move may slow down during the writes, which compete for the CPU."""
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(SECONDS + 400)]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(SECONDS + 400)]
 
 
 def manifests() -> list[Manifest]:

@@ -30,7 +30,7 @@ from tests.support.waiting import until
 
 __all__ = ["site"]
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 SECURE = {"etcd access": "ok", "etcd peers": "ok"}
 OLD_INSTALL = """
 import sys
@@ -88,7 +88,6 @@ def http_status(site: LoopbackSite, method: str, path: str) -> int:
         return connection.getresponse().status
 
 
-@pytest.mark.system
 def test_etcd_client_port_stays_closed_until_authentication_is_enabled(site: LoopbackSite) -> None:
     site.describe(3)
     site.apply()
@@ -109,7 +108,6 @@ def test_etcd_client_port_stays_closed_until_authentication_is_enabled(site: Loo
         assert (members_at_peer_port(site.url(2, 2380), context) is not None) == accepted, name
 
 
-@pytest.mark.system
 def test_older_sites_etcd_peer_security_is_migrated_one_member_at_a_time(site: LoopbackSite, old_bgplb: Path) -> None:
     def restart(number: int) -> None:
         site.install(f"orch-{number}")
@@ -160,7 +158,6 @@ async def read_as_agent(etcd: Etcd, state_dir: Path) -> None:
         await store.close()
 
 
-@pytest.mark.system
 def test_etcd_cluster_grows_from_one_member_to_three(site: LoopbackSite) -> None:
     site.describe(1)
     assert str(site.folder / "etcd-root.yaml") in json.loads(site.apply("-o", "json"))["changes"]

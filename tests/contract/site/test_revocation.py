@@ -25,7 +25,7 @@ from tests.support.etcd.cluster import need_etcd
 from tests.support.etcd.joinable_site import invoke
 from tests.support.pinned import bundled_etcd, pinned
 
-pytestmark = pytest.mark.timeout(400)
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
 
 class RevokingSite(LoopbackSite):

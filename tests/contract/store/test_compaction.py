@@ -12,6 +12,8 @@ from tests.support.etcd.cluster import EtcdCluster, need_etcd
 from tests.support.etcd.compacting_site import MIN_REVISIONS, Site
 from tests.support.pinned import ETCD_TIERS, etcd_program
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=[pytest.param(kind, marks=marks) for kind, marks in ETCD_TIERS.items()])
 async def site(request, monkeypatch):

@@ -5,6 +5,8 @@ import time
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
+import pytest
+
 from orchestrator.process.clock import BootClock
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Put
@@ -12,6 +14,8 @@ from orchestrator.store.schema.keys import Keys
 from tests.contract.store.replica import Replica
 from tests.support.etcd.cluster import EtcdCluster
 from tests.support.waiting import eventually
+
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
 
 
 @asynccontextmanager

@@ -19,6 +19,8 @@ from orchestrator.store.stubs import etcd_pb2 as pb
 from orchestrator.tasks.idle import Pace
 from tests.support.etcd.cluster import EtcdCluster, free_ports, running
 
+pytestmark = pytest.mark.slow
+
 LIMIT_S = 30.0
 
 
@@ -60,7 +62,6 @@ async def eventually_put(store: EtcdStore, key: str, value: bytes) -> None:
                 continue
 
 
-@pytest.mark.system  # it waits for real timeouts
 async def test_write_without_any_reachable_member_is_a_definite_failure(prefix: str) -> None:
     endpoint = f"http://127.0.0.1:{free_ports(1)[0]}"
     async with client([endpoint]) as store:
@@ -295,12 +296,14 @@ def enable_authentication(cluster: EtcdCluster, prefix: str) -> None:
         cluster.etcdctl(*arguments)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("endpoint", ["ftp://h:1", "http://", "http://h:1/path", "https://h:1"])
 async def test_malformed_etcd_endpoint_is_rejected(endpoint: str) -> None:
     with pytest.raises(ValueError, match="etcd endpoint"):
         EtcdStore([endpoint], BootClock())
 
 
+@pytest.mark.quick
 async def test_etcd_client_rejects_an_empty_endpoint_list() -> None:
     with pytest.raises(ValueError, match="at least one"):
         EtcdStore([], BootClock())
@@ -332,7 +335,6 @@ async def test_idle_watch_delivers_changes_but_asks_for_progress_only_once_awake
             assert await anext(stream) == ()
 
 
-@pytest.mark.system  # it waits for real timeouts
 @pytest.mark.parametrize("begins_elsewhere", [False, True])
 async def test_idle_watch_rests_at_the_member_that_renews_the_lease_and_leaves_with_it(
     fault_cluster: EtcdCluster, prefix: str, begins_elsewhere: bool

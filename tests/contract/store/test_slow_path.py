@@ -3,11 +3,15 @@
 import asyncio
 from contextlib import asynccontextmanager, suppress
 
+import pytest
+
 from orchestrator.process.clock import BootClock
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Indeterminate, Unavailable
 from orchestrator.store.session.heartbeat import HeartbeatWriter
 from orchestrator.store.session.lease import LeaseSession
+
+pytestmark = pytest.mark.slow
 
 ROUND_TRIP_S = 1.3
 

@@ -22,6 +22,8 @@ from orchestrator.store.port import (
 from orchestrator.store.schema.key_text import TOO_LARGE
 from tests.contract.store.conftest import StoreHarness
 
+pytestmark = pytest.mark.early
+
 LIMIT_S = 20.0
 
 

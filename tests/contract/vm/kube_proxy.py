@@ -36,7 +36,7 @@ def minimal_host(machine: Host) -> Host:
     return replace(machine, files=with_long_lease(machine.files), services=services)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_datapath_verification_passes_with_ipvs() -> None:
     options = standard.Options(profile=Profile.WAN, kubernetes=True, proxy_mode=ProxyMode.IPVS)
     found = minimal.single_replica(standard.topology(options))

@@ -26,7 +26,7 @@ POD = {
 }
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_lab_kubernetes_node_runs_a_static_pod_inside_its_own_cgroup(monkeypatch: pytest.MonkeyPatch) -> None:
     """An API server and bgplb's image are too slow under emulation."""
     (cgroups.ROOT / "cgroup.subtree_control").write_text(" ".join(f"+{name}" for name in cgroups.REQUIRED_CONTROLLERS))

@@ -13,7 +13,7 @@ from tests.support.pinned import pinned
 
 WITHIN_S = 1200.0
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(WITHIN_S + 60)]
+pytestmark = [pytest.mark.slow, pytest.mark.early, pytest.mark.root, pytest.mark.timeout(WITHIN_S + 60)]
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from tests.support.name_server import SECRET, Knot
 from tests.support.sites.home_site import CLIENT, SERVER
 from tests.support.sites.several_servers import ADDRESSES, SECOND, THIRD, SeveralServers
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 WITHIN_S = 10
 CUT = "table inet cut { chain c { type filter hook forward priority 0; policy drop; }; }"

@@ -18,7 +18,7 @@ from tests.support.sites.home_site import CLIENT, SERVER
 from tests.support.sites.lexicon import FOREIGN, HOOK, HOOKED, RECIPE, Lexicon, addresses_at_powerdns, start_powerdns
 from tests.support.sites.several_servers import ADDRESSES, SECOND, SeveralServers
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 API_HOST = urlsplit(cloudflare.API).hostname
 

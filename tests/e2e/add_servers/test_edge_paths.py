@@ -36,7 +36,7 @@ from tests.support.lab.under_fault import (
 )
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.alone, pytest.mark.chaos]
 
 OPTIONS = lab_options(edges=2, family=Family.IPV4)
 FIRST, SECOND = (site.name for site in SITES)

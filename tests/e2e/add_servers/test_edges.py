@@ -18,6 +18,8 @@ from tests.support import speed
 from tests.support.lab.lifecycle import lab_options
 from tests.support.lab.under_fault import OTHER
 
+pytestmark = pytest.mark.alone
+
 OPTIONS = lab_options(edges=2, family=Family.IPV4)
 """One family through two edges is as much work for the processors as two through one."""
 

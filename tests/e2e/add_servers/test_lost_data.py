@@ -8,7 +8,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import SERVER, SERVICE
 from tests.support.sites.several_servers import ADDRESSES, SECOND, THIRD, SeveralServers
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 DATA = "/var/lib/bgplb-etcd/data"
 RECEIVERS = "/etc/bgplb/notifications.yaml"

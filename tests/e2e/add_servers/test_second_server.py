@@ -32,7 +32,7 @@ from tests.support.lab.routed_hosts import (
 )
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
 FIRST, SECOND = SITES
 FIRST_SERVER = (FIRST.name, "etcd-1", "orch-1")

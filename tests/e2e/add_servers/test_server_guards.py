@@ -11,7 +11,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import GATEWAYS, SERVER, SERVICE, fetch_from, ip
 from tests.support.sites.several_servers import ADDRESSES, SECOND, SeveralServers
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 PUBLISH = f"PREROUTING -t nat -p tcp --dport 8443 -j DNAT --to {ADDRESSES[SECOND]}:443"
 PUBLIC6, SERVICE6 = "2001:db8:1::10", "fd00:1::20"
 GREET6 = """

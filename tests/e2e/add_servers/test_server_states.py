@@ -19,7 +19,7 @@ from tests.support.sites.home_site import CLIENT, GATEWAYS, SERVER
 from tests.support.sites.quick_start import get_page
 from tests.support.sites.several_servers import ADDRESSES, SECOND, SeveralServers
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 TTL_S = 10
 SERVERS = SERVER, SECOND

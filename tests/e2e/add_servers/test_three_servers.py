@@ -13,7 +13,7 @@ from tests.support.sites.several_servers import SECOND, THIRD, SeveralServers
 MANIFESTS = "/etc/bgplb/manifests"
 KEPT_PORT, SESSION_ADDRESS = 7001, "192.168.1.240"
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

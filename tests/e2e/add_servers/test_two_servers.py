@@ -12,7 +12,7 @@ from tests.support.sites.home_site import CLIENT, GATEWAYS, SERVER, SERVICE
 from tests.support.sites.quick_start import PRINTED_JOIN
 from tests.support.sites.several_servers import SECOND, SeveralServers
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

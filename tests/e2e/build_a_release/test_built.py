@@ -14,7 +14,7 @@ from orchestrator.version import build_version
 from tests.support.repository.sources import REPOSITORY
 from tests.support.sites.built import build, packages
 
-pytestmark = [pytest.mark.servers, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.timeout(600)]
 
 
 @pytest.fixture(scope="module")
@@ -50,6 +50,7 @@ def test_packages_contain_the_fail2ban_action_where_the_manual_says(unpacked: Pa
     assert (unpacked / path).read_text() == (REPOSITORY / "deploy/fail2ban/bgplb.py").read_text()
 
 
+@pytest.mark.smoke
 def test_a_servers_packages_fit_in_80_mib() -> None:
     assert sum(package.stat().st_size for package in packages()) <= 80 * 2**20
 

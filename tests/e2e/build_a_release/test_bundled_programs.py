@@ -9,7 +9,7 @@ from tests.support.sites.built import debian, packages
 from tests.support.sites.home_site import download
 from tests.support.sites.systemd_machine import SystemdMachine
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(600)]
 
 BIN = "/usr/lib/bgplb/bin"
 COMMANDS = (

@@ -9,7 +9,7 @@ import pytest
 from tests.support.pinned import BUILD_TIMEOUT_S, outside_time_limit
 from tests.support.repository.sources import REPOSITORY
 
-pytestmark = [pytest.mark.system, pytest.mark.root, pytest.mark.timeout(3600)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(3600)]
 QUICK = "not system and not chaos and not benchmark and not vm and not containers"
 
 

@@ -18,7 +18,7 @@ from tests.support.sites.built import debian
 from tests.support.sites.home_site import download
 from tests.support.sites.systemd_machine import SystemdMachine
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(600)]
 
 KEY, ADDRESS = "packages@example.net", "https://packages.example.net"
 IMAGE = "registry.example.net/bgplb"

@@ -11,7 +11,7 @@ import pytest
 from tests.support.repository.sources import REPOSITORY
 from tests.support.sites.built import packages
 
-pytestmark = [pytest.mark.servers, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.timeout(600)]
 
 KEY = "packages@example.net"
 

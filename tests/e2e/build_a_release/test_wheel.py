@@ -5,9 +5,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from orchestrator.resources import resource_directory
 from tests.support.pinned import BUILD_TIMEOUT_S, outside_time_limit
 from tests.support.repository.sources import REPOSITORY
+
+pytestmark = pytest.mark.early("packages")
 
 LOCATE = "import sys; from orchestrator.resources import resource_directory; print(resource_directory(sys.argv[1]))"
 

@@ -11,7 +11,7 @@ from tests.support import speed
 from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import SERVER, SERVICE
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 ORDERED = "expose-udp-7000"
 FLAPS, PERIOD_S = 10, 300

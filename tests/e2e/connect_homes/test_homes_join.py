@@ -8,7 +8,7 @@ from tests.support.sites.home_site import SERVER, SERVICE, ip
 from tests.support.sites.quick_start import PRINTED_JOIN, QuickStart
 from tests.support.sites.small_internet import MASQUERADE, wire
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 
 class SiteWithoutFirewall(QuickStart):

@@ -10,7 +10,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import SERVER, SERVICE, ip
 from tests.support.sites.quick_start import PRINTED_JOIN
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 APART, TOGETHER = {"gw-a": ["gw-a"], "gw-b": ["gw-b"]}, {"gw-a": ["gw-a", "gw-b"]}
 MARKED_PORT = 40404

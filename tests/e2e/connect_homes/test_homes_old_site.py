@@ -18,7 +18,7 @@ from tests.support.sites.several_servers import ADDRESSES, ECHO, SECOND, Several
 from tests.support.sites.small_internet import NetworkNamespace
 from tests.support.sites.upgrading import released_packages
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 OLD, ORDERED = "expose-tcp-443", "expose-udp-7000"
 PRIMARY, GROUP, BACKUP = "192.168.1.21", "/etc/bgplb/manifests/gateways.yaml", "/root/site.backup"

@@ -16,7 +16,7 @@ from tests.support.lab.rented_server import RentedServerLab
 from tests.support.notify.receivers import LoopbackDns, inside
 from tests.support.sites.home_site import FETCH, GREET
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 PUBLIC, PORTS = "192.0.2.80", {"primary": 9001, "backup": 9002}
 

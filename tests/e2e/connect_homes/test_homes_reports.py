@@ -16,7 +16,7 @@ from tests.support.sites.backup_site import A, B, BackupSite
 from tests.support.sites.home_site import CLIENT, GATEWAYS, SERVER
 from tests.support.sites.quick_start import PRINTED_JOIN
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(600)]
 
 DNS, GROUP = "192.168.1.53", "/etc/bgplb/manifests/gateways.yaml"
 DNSMASQ = "dnsmasq -k --conf-file=/dev/null --no-resolv --no-hosts --local=/lan/"

@@ -18,7 +18,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import PUBLIC, SERVER, SERVICE, ip
 from tests.support.sites.quick_start import COMMANDS, QuickStart
 
-pytestmark = [pytest.mark.root, pytest.mark.system, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 BUSY, ROOM, ATTEMPTS = "198.51.100.66", 8000, 16_000
 HOLD = """

@@ -17,7 +17,7 @@ from tests.support.waiting import until_equal
 
 __all__ = ["lab"]
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.timeout(300)]
 
 SHARED, SHARED_IPV6 = addresses.SITES[0].address, addresses.SITES[0].address_ipv6
 ON_LINK, ON_LINK_IPV6, ROUTED, BEFORE_NAT = "203.0.113.130", "2001:db8:113::30", "192.0.2.77", "198.18.9.9"

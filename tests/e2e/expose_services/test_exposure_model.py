@@ -18,7 +18,7 @@ SEEDS = os.environ.get("BGPLB_SEEDS", "1,2").split(",")
 STEPS = int(os.environ.get("BGPLB_STEPS", "50"))
 KEEP_GOING = bool(os.environ.get("BGPLB_KEEP_GOING"))
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600 + 30 * STEPS)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600 + 30 * STEPS)]
 
 BYPASS_THE_GUARD = f"""
 ip rule add to {CLIENTS[4][0]} sport 7000 lookup main pref 9

@@ -18,7 +18,7 @@ from tests.support.lab.busy_connections import DOWNLOAD_SERVER, BusyConnections
 from tests.support.lab.home import ECHO, home_lab
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.lab
+pytestmark = [pytest.mark.alone, pytest.mark.lab]
 
 GATEWAYS, COPY = ("gw-a", "gw-b"), "gw-c"
 UNSETTLED = "probes not settled"

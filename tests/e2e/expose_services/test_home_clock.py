@@ -16,7 +16,7 @@ from tests.support.notify.receivers import inside
 from tests.support.waiting import until
 from tests.support.wireguard_handshake import is_answered
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(300)]
 
 PORTS = {"gw-a": 51820, "gw-b": 51821}
 

@@ -18,7 +18,7 @@ from tests.support.lab.home import ECHO, home_lab
 from tests.support.notify.mail_server import SmtpReceiver
 from tests.support.notify.receivers import HttpReceiver, inside
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
 POOL, WITHIN_S = "expose-tcp-443", 10
 

@@ -7,7 +7,7 @@ from tests.e2e.expose_services.standing_lab import stop_agent
 from tests.support.lab.home import ECHO, home_lab
 from tests.support.lab.status import wait_verdict
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(200)]
 
 
 def test_single_gateway_site_has_verdict_ok():

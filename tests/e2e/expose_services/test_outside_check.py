@@ -10,7 +10,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import CLIENT, PUBLIC, SERVER, SERVICE
 from tests.support.sites.quick_start import QuickStart
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 CAUSE = "blocked outside the server, probably by its provider's firewall"
 

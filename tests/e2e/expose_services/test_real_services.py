@@ -24,7 +24,7 @@ from tests.support.waiting import until_equal
 
 IDLE_S = int(os.environ.get("BGPLB_IDLE_S", "30"))
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(IDLE_S + 400)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(IDLE_S + 400)]
 
 
 @pytest.fixture(scope="module")

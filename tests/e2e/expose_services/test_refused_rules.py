@@ -10,7 +10,7 @@ from tests.support.lab.home import ECHO, home_lab
 from tests.support.lab.routed_hosts import GATEWAYS, expose
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
 
 @pytest.fixture(scope="module")

@@ -14,7 +14,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.lab.home import ECHO, home_lab
 from tests.support.waiting import until_equal
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 GATEWAYS = ("gw-a", "gw-b")
 HOSTS = (EDGE, *GATEWAYS)
 OPEN, BANNED = 443, 444

@@ -22,7 +22,7 @@ from tests.support.waiting import until_equal
 
 __all__ = ["lab", "standing_lab"]
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
 LOSSY = """add table ip lossy; add chain ip lossy in { type filter hook prerouting priority -300; };
 add rule ip lossy in ip saddr 198.18.0.0/15 tcp flags syn numgen inc mod 33 0 drop"""

@@ -15,7 +15,7 @@ from tests.support.lab.cpu_load import busy_loops
 from tests.support.lab.under_fault import LONG_S, QUIET_PROBES, quiet_prober
 
 LIMIT_S = 240
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(LIMIT_S)]
+pytestmark = [pytest.mark.alone, pytest.mark.chaos, pytest.mark.timeout(LIMIT_S)]
 
 OPTIONS = Options(profile=Profile.FAST)
 """The subject is that CPU load does not trip the short timers."""

@@ -39,6 +39,8 @@ from tests.support.lab.prometheus import Prometheus
 from tests.support.lab.under_fault import OTHER, QUIET_PROBES, outage_target, quiet_prober, states_entered
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.alone
+
 OPTIONS = lab_options(auth=Auth.CERTIFICATE)
 FIRST_ORCHESTRATOR = "orch-1"
 WAITING_PROBES = 350
@@ -99,6 +101,8 @@ def test_stalled_echo_pod_answers_late_but_loses_no_probe(lab: Lab, before: dict
     assert run.counts.late > WAITING_PROBES / 2
 
 
+@pytest.mark.quick
+@pytest.mark.early
 @pytest.mark.timed
 def test_a_power_cut_moves_the_pool_once_and_its_return_moves_nothing(lab: Lab, before: dict[str, Any]) -> None:
     watch = RouteWatch(lab, EDGE)

@@ -28,7 +28,7 @@ from tests.support.lab.under_fault import (
     states_entered,
 )
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.alone, pytest.mark.chaos]
 
 
 def test_owner_losing_its_cluster_lan_causes_exactly_one_failover(whole_lab: Lab, healthy: dict[str, Any]) -> None:

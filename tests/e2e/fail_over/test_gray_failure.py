@@ -11,7 +11,7 @@ from bgplb_lab.lab import Lab
 
 from tests.support.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, moved, quiet_prober, states_entered
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.alone, pytest.mark.chaos]
 
 TABLE = ("table", "inet", "drill")
 HOOK = ("forward", "{ type filter hook forward priority 0; policy drop; }")

@@ -18,7 +18,7 @@ from tests.support.lab.rented_server import connect_ms
 NETWORK = replace(WAN, rtt_ms=160)
 OPTIONS = Options(network=NETWORK)
 
-pytestmark = pytest.mark.timeout(240)
+pytestmark = [pytest.mark.alone, pytest.mark.timeout(240)]
 
 
 @pytest.mark.chaos

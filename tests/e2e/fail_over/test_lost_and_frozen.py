@@ -20,7 +20,7 @@ from tests.support import speed
 from tests.support.freezing import freeze
 from tests.support.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, condition, moved, quiet_prober, states_entered
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.alone, pytest.mark.chaos]
 
 BACK_S = 15.0
 """Until an installation without a past carries packets again: a lease, a handshake, and the tries in between."""

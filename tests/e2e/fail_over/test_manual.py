@@ -12,7 +12,7 @@ from bgplb_lab.lab import Lab
 from tests.support.lab.pools import set_failover_mode
 from tests.support.lab.under_fault import OTHER
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.alone, pytest.mark.chaos]
 
 STILL_S = 3.0
 """Three times what the edge takes to move a pool by itself."""

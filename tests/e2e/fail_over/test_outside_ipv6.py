@@ -15,7 +15,7 @@ from bgplb_lab.standard import Family
 from tests.support.lab.lifecycle import lab_options, running_lab
 from tests.support.lab.under_fault import QUIET_PROBES, outage_target, quiet_prober
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.alone, pytest.mark.chaos]
 
 BOOT_S = 20.0
 

@@ -2,6 +2,7 @@
 
 import time
 
+import pytest
 from bgplb_lab import configs, control, observe
 from bgplb_lab.addresses import SERVICE, SERVICE_IPV6, TCP_PORT
 from bgplb_lab.demo import EDGE, OWNER
@@ -10,6 +11,8 @@ from tests.support.lab.pools import without_ipv6, write_pool_manifest
 from tests.support.lab.status import wait_verdict
 from tests.support.lab.under_fault import OTHER, states_entered
 from tests.support.waiting import until
+
+pytestmark = pytest.mark.alone
 
 LOCAL = "192.0.2.20"
 WITHIN_S = 40

@@ -11,7 +11,7 @@ from tests.e2e.fail_over.scenarios import SCENARIOS, assert_scenario
 from tests.support.lab.lifecycle import need_movable_clocks
 from tests.support.lab.under_fault import condition
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.alone, pytest.mark.chaos, pytest.mark.timeout(240)]
 
 OPTIONS = DEFAULT_OPTIONS
 """The scenarios' schedules and loss bounds are written for the detection time of the default profile."""

@@ -9,7 +9,7 @@ from bgplb_lab.lab import Lab
 from tests.e2e.fail_over.scenarios import SCENARIOS, assert_scenario
 from tests.support.lab.lifecycle import need_machine, running_lab
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.alone, pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from tests.support.lab.busy_connections import BusyConnections
 from tests.support.lab.home import ECHO, home_lab
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.lab
+pytestmark = [pytest.mark.alone, pytest.mark.lab]
 
 SERVER = (EDGE, "etcd-1", "orch-1")
 OWNERS = {443: "gw-a", 80: "gw-b"}

@@ -14,7 +14,7 @@ from bgplb_lab.topology import Profile
 
 from tests.support.lab.under_fault import OTHER, moved, run_fault
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos]
 OPTIONS = Options(profile=Profile.FAST)
 """The subject is a stall just above the detection time."""
 

@@ -28,7 +28,7 @@ time.sleep(1)  # a reply to a closed socket would cause an ICMP error, which is 
 """
 WITHIN_S = 90.0
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.alone, pytest.mark.chaos, pytest.mark.timeout(240)]
 
 
 def send(lab: Lab, address: str, count: int) -> None:

@@ -21,7 +21,7 @@ from tests.support.sites.home_site import (
 )
 from tests.support.sites.systemd_machine import PACKAGES, PROGRAM
 
-pytestmark = [pytest.mark.root, pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(600)]
 
 GATEWAY = "gw-a"
 TOOLS = "firewalld network-manager nftables iptables ipset iproute2 bird2 wireguard-go etcd-server etcd-client"

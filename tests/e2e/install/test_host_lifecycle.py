@@ -12,7 +12,7 @@ from orchestrator.pki.authority import Authority
 from tests.support.sites.home_site import GATEWAYS, SERVER, download
 from tests.support.sites.quick_start import COMMANDS, QuickStart
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 
 NFTABLES = """flush ruleset
 table inet filter {

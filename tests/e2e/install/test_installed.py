@@ -14,7 +14,7 @@ from tests.support.repository.sources import REPOSITORY
 from tests.support.sites.built import debian, packages
 from tests.support.sites.systemd_machine import SystemdMachine
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(600)]
 
 OLDER = "0~older"
 NOT_OURS = ("/dev", "/proc", "/run", "/sys", "/tmp", "/root", "/var/cache", "/var/lib/apt", "/var/lib/dpkg", "/var/log")

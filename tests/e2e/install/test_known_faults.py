@@ -10,7 +10,7 @@ from tests.support.sites.home_site import SERVER, download
 from tests.support.sites.quick_start import COMMANDS, QuickStart, join_command
 from tests.support.sites.upgrading import released_packages
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 DEBIAN_11, OUTDATED = (SERVER, "gw-a"), "gw-b"
 AGENT = "bgplb-node-agent"

@@ -16,7 +16,7 @@ from tests.support.sites.home_site import apt_get, download
 from tests.support.sites.lexicon import FOREIGN, HOOK, HOOKED, Lexicon, addresses_at_powerdns, start_powerdns
 from tests.support.sites.systemd_machine import SystemdMachine
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 PAGES = [page for page in pages() if re.fullmatch(r"README.md|docs/\w+/(?!cli.md)[^/]+", page.name)]
 OURS = {"bgplb", "bgplb-etcdctl", "bgplb-etcdutl"}
@@ -83,6 +83,7 @@ def test_a_page_runs_only_programs_that_debian_13_has_or_the_page_installs(page,
     assert used - available == set(), "name its package on the page, as `apt-get install PACKAGE`"
 
 
+@pytest.mark.quick
 def test_the_scan_finds_programs_and_packages():
     text = (
         "Run `apt-get install -y jq bgplb`.\n\n    dig | wc\n\n  ```sh\n  A=1 curl 'x | y' && (sudo ss)  # | z\n  ```\n"

@@ -13,7 +13,7 @@ from tests.support.sites.home_site import CLIENT, SERVER, SERVICE, download, fet
 from tests.support.sites.quick_start import QuickStart
 from tests.support.sites.small_internet import NetworkNamespace, wire
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
 
 GATEWAY, CONTAINER = "gw-a", "172.17.0.2"
 RUN = r"""

@@ -12,7 +12,7 @@ from tests.support.sites.built import build, rebuild
 from tests.support.sites.home_site import GATEWAYS, SERVER
 from tests.support.sites.quick_start import QuickStart
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 OUR_PROCESSES = "ls -l /proc/[0-9]*/exe 2>/dev/null | grep bgplb | cut -d/ -f3"
 

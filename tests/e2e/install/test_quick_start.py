@@ -9,7 +9,7 @@ from orchestrator.client.errors import ExitCode
 from tests.support.sites.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER
 from tests.support.sites.quick_start import AS_WRITTEN, COMMANDS, QuickStart, join_command
 
-pytestmark = [pytest.mark.root, pytest.mark.lab]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab]
 
 FOOTPRINT = """find /etc /var/lib /run -path '*bgplb*' | sort; cat /etc/passwd /etc/ufw/user.rules
 systemctl list-units --all --quiet 'bgplb*'; ip -brief link; ip rule; nft list tables"""
@@ -71,6 +71,7 @@ def test_a_failed_join_gives_one_error_and_leaves_nothing(server_only: tuple[Qui
         assert site["gw-a"].type(FOOTPRINT) == before
 
 
+@pytest.mark.smoke
 def test_quick_start_commands_serve_an_outside_client(site: QuickStart) -> None:
     assert len(COMMANDS) == 5
     assert site.fetch() == ["service", CLIENT]
@@ -113,6 +114,7 @@ def test_quick_start_server_serves_clients_again_after_its_own_power_cut(site: Q
     assert "Status: active" in site[SERVER].run("ufw", "status")
 
 
+@pytest.mark.smoke
 def test_the_standby_serves_after_a_power_cut_of_the_owner(site: QuickStart) -> None:
     owner = site.owner()
     site.power_off(owner)

@@ -13,7 +13,7 @@ from tests.support.sites.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER
 from tests.support.sites.quick_start import COMMANDS, QuickStart
 from tests.support.sites.systemd_machine import SystemdMachine
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 
 INSTALL = """python3.15 -m venv /opt/bgplb
 /opt/bgplb/bin/pip install --no-index --find-links wheels bgplb

@@ -7,7 +7,7 @@ import pytest
 from tests.support.sites.home_site import SERVER
 from tests.support.sites.quick_start import QuickStart
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
 
 GATEWAY = "gw-a"
 EVIDENCE = "find /etc/bgplb -type f | sort | xargs sha256sum; systemctl show -p MainPID bgplb-bird bgplb-*-agent"

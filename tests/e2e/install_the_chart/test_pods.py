@@ -19,7 +19,7 @@ from tests.support import speed
 from tests.support.lab.rented_server import FOOTPRINT, SITE, RentedServerLab
 from tests.support.pinned import pinned
 
-pytestmark = [pytest.mark.root, pytest.mark.lab]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab]
 
 CERTIFICATE = "import ssl, sys; print(ssl.get_server_certificate((sys.argv[1], 2379), timeout=20))"
 
@@ -64,6 +64,7 @@ def gateways_with(lab: RentedServerLab, nft: str) -> Iterator[None]:
     lab.wait_ok()
 
 
+@pytest.mark.smoke
 def test_chart_install_gives_a_healthy_site_without_root_keys_or_privileged_pods(lab: RentedServerLab) -> None:
     lab.wait_ok()
     secrets = kubectl.kubectl(lab, "get", "secrets", "--all-namespaces", "--output=json")
@@ -76,6 +77,7 @@ def test_chart_install_gives_a_healthy_site_without_root_keys_or_privileged_pods
     assert "deny (incoming)" in lab.server.run("ufw", "status", "verbose")
 
 
+@pytest.mark.smoke
 def test_datapath_verification_passes_with_gateway_pods(lab: RentedServerLab) -> None:
     if events.wait_settled(lab)[0] != demo.OWNER:
         lab.server.run("bgplb", "pool", "move", lab.topology.pool, "--to", demo.OWNER, "--reason", "a test")

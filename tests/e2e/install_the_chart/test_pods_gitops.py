@@ -11,7 +11,7 @@ from bgplb_lab.pods import chart
 from tests.support.etcd.server import helm_values
 from tests.support.lab.released_chart import SMALL, ReleasedChartLab, wait_ok
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(1200)]
 
 SYSTEM = f"--namespace={chart.NAMESPACE}"
 OWN, SPARES = ("cluster-key", "orchestrator-keys"), ("cluster", "orchestrator-logins")

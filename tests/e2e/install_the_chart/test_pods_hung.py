@@ -13,7 +13,7 @@ from bgplb_lab.topology import ProxyMode
 from dataplane.watchdog import procfs
 from tests.support.lab.rented_server import RentedServerLab
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 WITHIN_S = 60
 

@@ -19,7 +19,7 @@ from tests.support.lab.local_clients import namespace_of, unserved
 from tests.support.lab.rented_server import SITE, RentedServerLab
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600)]
 API_ADDRESS, HOME = "fd10::51", addresses.OUTSIDE_IPV6.format(1)
 
 

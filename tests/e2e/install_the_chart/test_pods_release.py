@@ -26,7 +26,7 @@ from tests.support.repository.pages import install_steps, read_page
 from tests.support.sites.built import in_release_script
 from tests.support.waiting import throughout
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
 IMAGE = "registry.example.net/bgplb"
 """Not the name under which the lab's nodes have the image from their boot."""

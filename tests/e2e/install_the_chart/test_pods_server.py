@@ -26,7 +26,7 @@ from tests.support.lab.rented_server import SITE, RentedServerLab, connect_ms
 from tests.support.notify.receivers import HttpReceiver, inside
 from tests.support.repository.pages import read_page
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 
 NETWORK = Conditions(rtt_ms=40, shared_nat=True, firewalls=True)
 MAX_OUTAGE_MS = 1200

@@ -21,7 +21,7 @@ from tests.support.repository.pages import read_page
 from tests.support.sites.quick_start import join_command
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 VOTER, LEARNER = addresses.SITES
 NETWORK = Conditions(rtt_ms=40, shared_nat=True)

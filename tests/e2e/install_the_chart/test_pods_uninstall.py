@@ -14,7 +14,7 @@ from bgplb_lab.topology import ProxyMode
 from tests.support.kubernetes.kubectl import condition_of
 from tests.support.lab.rented_server import RentedServerLab
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600)]
 
 OURS = f"--namespace={chart.NODE_NAMESPACE}"
 

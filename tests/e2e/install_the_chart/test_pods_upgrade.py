@@ -15,7 +15,7 @@ from tests.support.sites.built import packages
 
 __all__ = ["lab"]
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 
 ETC_FOLDER, KEY_FOLDER = "/etc/bgplb", "/var/lib/bgplb/pki"
 

@@ -31,7 +31,7 @@ from tests.support.lab.held_connections import (
 from tests.support.lab.lifecycle import need_machine, running_lab
 from tests.support.lab.status import wait_status, wait_verdict
 
-pytestmark = [pytest.mark.root, pytest.mark.lab]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab]
 SERVING = ("echo-tcp",)
 LOCAL_TABLE = 255
 
@@ -74,6 +74,7 @@ def min_survivors(event: str, survivors: dict[int, tuple[int, int]]) -> int:
     return min(map(min, survivors.values()))
 
 
+@pytest.mark.smoke
 def test_planned_moves_reset_no_connection_despite_client_port_reuse(session_lab: Lab, pair: tuple[str, str]) -> None:
     first, other = pair
     for target in (other, first):

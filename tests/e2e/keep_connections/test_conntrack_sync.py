@@ -21,7 +21,7 @@ from tests.support.lab.status import wait_verdict
 from tests.support.lab.versions import in_order, moved, replace_daemon
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.root, pytest.mark.lab]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab]
 WALL = "table inet wall { chain input { type filter hook input priority 0; tcp dport 3780 drop; }; }"
 
 

@@ -19,7 +19,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.lab.home import SERVICE, home_lab
 from tests.support.waiting import until, until_equal
 
-pytestmark = pytest.mark.lab
+pytestmark = [pytest.mark.alone, pytest.mark.lab]
 
 ON_GATEWAY, ON_LAN = PORTS = 7001, 7002
 EACH = 200

@@ -23,7 +23,7 @@ from tests.support.sites.kept_connections import connect
 from tests.support.sites.quick_start import QuickStart
 from tests.support.unpacked import Unpacked
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 PAGE = read_page("docs/guides/caddy.md")
 WEB, WEB_ADDRESS, ACME = "web", "192.168.1.21", "acme.example.net"

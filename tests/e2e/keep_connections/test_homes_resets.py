@@ -13,7 +13,7 @@ from tests.support.sites.home_site import GATEWAYS, SERVER, SERVICE
 from tests.support.sites.kept_connections import ECHO, connect, echoes
 from tests.support.sites.quick_start import QuickStart, get_page
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 ON_GATEWAY, ON_LAN = PORTS = 7001, 7002
 EACH = 200

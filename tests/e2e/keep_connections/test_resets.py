@@ -14,7 +14,7 @@ from bgplb_lab.home import PUBLIC, SERVICE_HOST
 from dataplane.host.namespace import in_namespace
 from tests.support.lab.home import SERVICE, home_lab
 
-pytestmark = [pytest.mark.root, pytest.mark.lab]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab]
 GATEWAYS, COUNT = ("gw-a", "gw-b"), 20
 HIDDEN, LOCAL = 9000, 9001
 POOLS = (f"expose-tcp-{HIDDEN}", f"expose-tcp-{LOCAL}", f"expose-udp-{UDP_PORT}")

@@ -16,7 +16,7 @@ from tests.support.notify.receivers import HttpReceiver, inside
 from tests.support.sites.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER
 from tests.support.sites.several_servers import SECOND, SeveralServers
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 WITHIN_S, PAUSE_S, OUTAGE_S = 60, 90, 45
 KILLS = "journalctl -o cat -u bgplb-watchdog | grep '^{' || true"

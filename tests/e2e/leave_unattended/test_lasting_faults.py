@@ -10,7 +10,7 @@ from tests.support.releases import PREVIOUS
 from tests.support.sites.home_site import GATEWAYS, SERVER, ip
 from tests.support.sites.upgrading import UpgradedSite, released_packages
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 GAME = "192.168.1.40"
 

@@ -13,7 +13,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import CLIENT, PUBLIC, SERVER, SERVICE
 from tests.support.sites.several_servers import SeveralServers
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 WORN = "gw-b"
 DISK = f"disk/{WORN}/var/lib/bgplb"

@@ -13,7 +13,7 @@ from tests.support.sites.home_site import PUBLIC, SERVER
 from tests.support.sites.quick_start import INSTALL, get_page
 from tests.support.sites.systemd_machine import SystemdMachine
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 NAME, SECRET = "hooks.example.net", "hunter2"
 

@@ -12,7 +12,7 @@ from tests.support.notify.receivers import HttpReceiver, inside
 from tests.support.sites.home_site import GATEWAYS, PUBLIC, SERVER, first_hop
 from tests.support.sites.quick_start import PRINTED_JOIN, QuickStart, get_page
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 
 DOWN_S = 10
 

@@ -10,7 +10,7 @@ from tests.support.sites.home_site import GATEWAYS, SERVER, SERVICE
 from tests.support.sites.kept_connections import ECHO, connect, echoes
 from tests.support.sites.quick_start import QuickStart
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(600)]
 
 ROUTED, HIDDEN, LOCAL = 7001, 7002, 7003
 TARGETS = {ROUTED: SERVICE, HIDDEN: f"{SERVICE} --no-keep-client-address", LOCAL: "gateway"}

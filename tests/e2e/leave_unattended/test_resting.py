@@ -8,7 +8,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import GATEWAYS, SERVER, SERVICE
 from tests.support.sites.several_servers import SeveralServers
 
-pytestmark = [pytest.mark.chaos, pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.chaos, pytest.mark.root, pytest.mark.timeout(900)]
 
 NOTICED_S = 20
 """Well below the audits' minute."""

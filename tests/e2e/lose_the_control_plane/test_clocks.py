@@ -19,7 +19,7 @@ from bgplb_lab.probes import RouteWatch
 from tests.support.lab.lifecycle import need_movable_clocks
 from tests.support.lab.under_fault import LONG_S, OTHER, QUIET_PROBES, outage_target, quiet_prober, run_fault
 
-pytestmark = [pytest.mark.chaos, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.alone, pytest.mark.chaos, pytest.mark.timeout(180)]
 
 HOUR_S = 3600
 

@@ -26,7 +26,7 @@ from tests.support.lab.under_fault import (
     wait_for_baseline,
 )
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.alone, pytest.mark.chaos]
 
 BOOT_S = 5.0
 """Within which pools are back after an edge has booted."""

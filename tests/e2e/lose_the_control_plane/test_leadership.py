@@ -17,6 +17,8 @@ from bgplb_lab.benchmarks.leadership import (
 )
 from bgplb_lab.lab import Lab
 
+pytestmark = pytest.mark.alone
+
 
 def line(key: str, value: dict[str, Any] | None, revision: int) -> str:
     """A change in the format of `etcdctl watch -w json`."""
@@ -29,6 +31,7 @@ def line(key: str, value: dict[str, Any] | None, revision: int) -> str:
     return json.dumps({"Header": {"revision": revision}, "Events": [event]})
 
 
+@pytest.mark.quick
 def test_etcd_watch_output_is_parsed_into_puts_and_deletions() -> None:
     assert list(parse(line(LEADER_KEY, {"name": "orch-2"}, 7), 5)) == [WatchEvent(5, 7, LEADER_KEY, {"name": "orch-2"})]
     assert list(parse(line(LEADER_KEY, None, 8), 6)) == [WatchEvent(6, 8, LEADER_KEY, None)]
@@ -43,6 +46,7 @@ def record(t_ns: int, revision: int, by: str) -> WatchEvent:
     return WatchEvent(t_ns, revision, f"{RECORDS_PREFIX}pool/web", {"leader": by})
 
 
+@pytest.mark.quick
 def test_handover_ends_at_the_new_leaders_first_write() -> None:
     """Not with one that the old one had under way, nor by having the key."""
     seen = [record(1_000_000, 10, "orch-1"), leader(2_000_000, 11, None), leader(9_000_000, 12, "orch-2")]
@@ -52,22 +56,26 @@ def test_handover_ends_at_the_new_leaders_first_write() -> None:
     assert find_handover([*seen, record(12_000_000, 14, "orch-2")], 1_000_000) == Handover("orch-2", 8.0, 11.0)
 
 
+@pytest.mark.quick
 def test_handover_skips_a_leader_that_never_wrote() -> None:
     seen = [leader(2_000_000, 11, "orch-2"), leader(3_000_000, 12, "orch-3"), record(4_000_000, 13, "orch-3")]
     assert find_handover(seen, 0) == Handover("orch-3", 3.0, 4.0)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize(("took", "expected"), [("850µs", 0.85), ("2.5ms", 2.5), ("1.25s", 1250.0)])
 def test_go_durations_are_parsed_to_milliseconds(took: str, expected: float) -> None:
     assert milliseconds(took) == pytest.approx(expected)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("took", ["1m2s", "", "ms"])
 def test_invalid_go_duration_is_rejected(took: str) -> None:
     with pytest.raises(ValueError, match="unsupported duration"):
         milliseconds(took)
 
 
+@pytest.mark.quick
 def test_leadership_benchmark_reports_median_and_worst() -> None:
     found = {end: [Handover("o", 1.0, ms) for ms in (10.0, 30.0, 20.0)] for end in leadership.STOP_FAULTS}
     document = leadership.document(found, [1.0])
@@ -78,6 +86,7 @@ def test_leadership_benchmark_reports_median_and_worst() -> None:
     assert leadership.table(document).row_count == 5
 
 
+@pytest.mark.quick
 def test_leadership_benchmark_allows_more_time_after_a_kill():
     found = {end: [Handover("o", 1.0, 800.0)] for end in leadership.STOP_FAULTS}
     checks = leadership.document(found, [1.0])["checks"]

@@ -22,7 +22,7 @@ from orchestrator.gateway.self_fencing import MARGIN_S
 from tests.support.lab.under_fault import DETECTION_MS, OTHER, moved, run_fault, states_entered
 from tests.support.pinned import unavailable
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.alone, pytest.mark.chaos]
 
 TTL_MS = 8000
 """Long enough for an agent to be started anew on a busy machine while what it lent before is still there."""

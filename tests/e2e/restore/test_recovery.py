@@ -17,7 +17,7 @@ from tests.e2e.restore.replaceable_site import SECOND, ReplaceableSite
 from tests.support.repository.pages import read_page
 from tests.support.sites.home_site import GATEWAYS, PUBLIC, SERVER, SERVICE
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timed, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timed, pytest.mark.timeout(900)]
 
 REMOVED, KEPT = GATEWAYS
 PASSWORD = "not-a-real-password"

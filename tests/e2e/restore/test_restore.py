@@ -12,7 +12,7 @@ from tests.e2e.restore.replaceable_site import FILE, NAME, SECOND, THIRD, Replac
 from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import GATEWAYS, PUBLIC, SERVER
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timed, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timed, pytest.mark.timeout(900)]
 
 
 @pytest.fixture(scope="module")

@@ -20,7 +20,7 @@ from tests.support.lab.local_clients import calico_check, namespace_of, pods_on_
 from tests.support.lab.status import wait_status, wait_verdict
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600)]
 SERVICES, IN_POOL, OUTSIDE_POOL = (SERVICE, SERVICE_IPV6), ("192.0.2.20", "2001:db8:2::20"), ("10.96.0.20", "fd96::20")
 SIZES = {
     "the whole prefix": (AGGREGATE, AGGREGATE_IPV6),

@@ -17,6 +17,8 @@ from tests.support import speed
 from tests.support.lab.pools import IPV6, without_ipv6, write_pool_manifest
 from tests.support.lab.under_fault import OTHER, QUIET_PROBES, quiet_prober, states_entered
 
+pytestmark = pytest.mark.alone
+
 Settled = dict[str, Any]
 
 

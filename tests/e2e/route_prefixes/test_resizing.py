@@ -9,7 +9,7 @@ from bgplb_lab.probes import Prober
 from tests.e2e.route_prefixes.crowd import ROUTED, Crowd, set_spread, spread_lab, wait_ok
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.timeout(600)]
 SIZES = {
     "widened": ("192.0.2.0/25", "2001:db8:2::/63"),
     "split": ("192.0.2.0/28", "192.0.2.32/28", "2001:db8:2::/66", "2001:db8:2:0:8000::/66"),

@@ -31,7 +31,7 @@ from tests.support import speed
 from tests.support.lab.versions import other_version, replace_daemon
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.timeout(300)]
 GATEWAYS = set(addresses.GATEWAYS)
 STRICT_FILTER = """table inet strict { chain c { type filter hook prerouting priority -290
 iifname "bgplb-*" fib saddr . mark . iif oif missing drop; }; }"""

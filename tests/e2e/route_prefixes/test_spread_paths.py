@@ -9,7 +9,7 @@ from bgplb_lab.topology import Profile
 from tests.e2e.route_prefixes.crowd import ROUTED, Crowd, set_spread, spread_lab
 from tests.support import speed
 
-pytestmark = [pytest.mark.lab, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("decided_by", ["leader", "edges"])

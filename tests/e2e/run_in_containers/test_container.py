@@ -29,7 +29,7 @@ from tests.support.sites.home_site import CLIENT, GATEWAYS, GREET, PUBLIC, SERVE
 from tests.support.sites.quick_start import QuickStart, join_command
 from tests.support.sites.several_servers import ADDRESSES, SECOND
 
-pytestmark = [pytest.mark.root, pytest.mark.lab]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab]
 
 COMPOSE = f"{USE_PODMAN}\n{UP}"
 IMAGE, VOLUME = f"bgplb:{RELEASE}", "/var/lib/containers/storage/volumes/bgplb/_data"

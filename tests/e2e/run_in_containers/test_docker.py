@@ -12,7 +12,7 @@ from tests.support.repository.sources import REPOSITORY
 from tests.support.sites.home_site import PUBLIC, SERVER, SERVICE, download
 from tests.support.sites.quick_start import QuickStart
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(900)]
 
 GATEWAY = "gw-a"
 NETWORK = "ls /sys/class/net; iptables-save; nft list tables"

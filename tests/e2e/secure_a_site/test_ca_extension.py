@@ -6,7 +6,7 @@ from tests.e2e.secure_a_site.aging import AgingServers
 from tests.support.sites.home_site import GATEWAYS, SERVER
 from tests.support.sites.several_servers import SECOND, THIRD
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 SERVERS = SERVER, SECOND, THIRD
 HOSTS = *SERVERS, *GATEWAYS
 

@@ -15,7 +15,7 @@ from tests.support.sites.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER
 from tests.support.sites.quick_start import join_command
 from tests.support.sites.several_servers import SECOND
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(900)]
 FIRST = GATEWAYS[0]
 CLOSE_PORT = "table inet provider { chain c { type filter hook forward priority 0; tcp dport 7443 drop; }; }"
 KEYS = "find /etc/bgplb /var/lib/bgplb -name '*.key' -exec sha256sum {} + | cut -c-64"

@@ -13,7 +13,7 @@ from tests.support.waiting import until
 
 OTHER = "gw-b"
 KEY = "/var/lib/bgplb/wireguard.key"
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.alone, pytest.mark.chaos]
 
 
 def test_standby_wireguard_key_rotation_loses_no_packet(whole_lab: Lab, healthy: dict[str, Any]) -> None:

@@ -21,7 +21,7 @@ from tests.support.lab.login_lab import assert_access_is_enforced, lab
 
 __all__ = ["lab"]
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(180)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(180)]
 
 GUARDED = (Auth.CERTIFICATE, Auth.PASSWORD)
 
@@ -51,6 +51,7 @@ def test_pool_fails_over_across_an_etcd_restart_that_drops_logins(lab: Lab) -> N
     assert_access_is_enforced(lab)
 
 
+@pytest.mark.quick
 @pytest.mark.parametrize("auth", GUARDED)
 def test_lab_host_gets_only_its_own_etcd_credentials(auth: Auth) -> None:
     topology = standard.topology(lab_options(auth=auth))
@@ -67,6 +68,7 @@ def test_lab_host_gets_only_its_own_etcd_credentials(auth: Auth) -> None:
     assert dict(credentials.Issuer(open_to_all).files(open_to_all.machines["gw-a"])) == {}
 
 
+@pytest.mark.quick
 def test_lab_credentials_are_readable_only_by_their_owner(tmp_path: Path) -> None:
     credentials.write(tmp_path, "passwords/root", "word\n")
     path = tmp_path / "passwords" / "root"

@@ -104,7 +104,7 @@ IN_FORCE_S = 1.5
 MEASURED = (0, 1)
 """Done, or done with a check that failed: what is measured is not judged here."""
 
-pytestmark = [pytest.mark.root, pytest.mark.lab]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab]
 
 
 @pytest.fixture
@@ -119,6 +119,7 @@ def scanner() -> Iterator[LeakScanner]:
             lab.down()
 
 
+@pytest.mark.quick
 def test_secret_leak_tests_cover_every_lab_fault_and_command() -> None:
     """A new one has to be put into the tables above."""
     assert FAULTS.keys() == faults.FAULTS.keys()

@@ -15,7 +15,7 @@ from bgplb_lab import usermode
 
 from tests.support.pinned import pinned
 
-pytestmark = [pytest.mark.root, pytest.mark.timeout(2600)]
+pytestmark = [pytest.mark.early, pytest.mark.root, pytest.mark.timeout(2600)]
 
 RETRANSMITTED_MS = 450
 """TCP retransmits after at least 200 ms, and doubles that if the first retransmission fails (RFC 6298)."""

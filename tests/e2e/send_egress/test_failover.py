@@ -9,7 +9,7 @@ from bgplb_lab.checks import UNPLANNED_STATES
 from bgplb_lab.egress.tenants import PREFIXES
 
 WITHIN_S = 900.0
-pytestmark = [pytest.mark.root, pytest.mark.timeout(WITHIN_S + 60)]
+pytestmark = [pytest.mark.smoke, pytest.mark.early, pytest.mark.root, pytest.mark.timeout(WITHIN_S + 60)]
 
 
 def test_tenant_connections_survive_a_power_cut_of_their_gateway(tmp_path):

@@ -14,7 +14,7 @@ from fsm.health.platform_settings import CALICO_NODE_ADDRESS, CILIUM_MTU
 from tests.support.lab.lifecycle import lab_options, need_machine, or_skip, running_lab
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.root, pytest.mark.lab]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab]
 
 
 @pytest.fixture(scope="module")

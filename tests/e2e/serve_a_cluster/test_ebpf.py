@@ -18,7 +18,7 @@ from tests.support.lab.status import wait_status
 
 __all__ = ["lab"]
 
-pytestmark = [pytest.mark.root, pytest.mark.lab]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab]
 
 
 def wait_ok(lab: Lab) -> dict:

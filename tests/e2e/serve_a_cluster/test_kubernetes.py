@@ -28,7 +28,7 @@ from tests.support.lab.under_fault import outage_target
 from tests.support.pinned import pinned
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.timeout(300, func_only=True)  # the servers may have to be made first
+pytestmark = [pytest.mark.alone, pytest.mark.timeout(300, func_only=True)]  # the servers may have to be made first
 OPTIONS = lab_options(kubernetes=True)
 OTHER, PLANE = "gw-b", kubectl.CONTROL_PLANE
 RIGHT_AFTER_S = 5

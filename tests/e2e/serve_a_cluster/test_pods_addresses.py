@@ -10,7 +10,7 @@ from tests.support.kubernetes.generated_services import POOL_SPECS, addresses_of
 from tests.support.lab.rented_server import RentedServerLab
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 
 TIMEOUT_S = 240
 SELECTOR = "spec.type=LoadBalancer"

@@ -18,7 +18,7 @@ from tests.e2e.serve_a_cluster.applications import Applications, service
 from tests.support.lab.rented_server import RentedServerLab
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 
 EVERYWHERE, LOCAL, ON_WORKER = "192.0.2.20", "192.0.2.21", "192.0.2.22"
 RANGES = "{10.10.0.200-210,fd10::200-fd10::210}"

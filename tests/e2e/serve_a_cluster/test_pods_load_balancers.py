@@ -23,7 +23,7 @@ from orchestrator.kube.metallb.classes import RECOMMENDED_CLASS
 from tests.support.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.support.lab.rented_server import RentedServerLab
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 
 CLIENT = kubectl.CONTROL_PLANE
 """On the LAN, but no node."""

@@ -20,7 +20,7 @@ from tests.support.lab.lifecycle import lab_options, need_machine, or_skip, runn
 from tests.support.lab.status import read_status, wait_status
 from tests.support.waiting import throughout
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos]
 
 IN_NAMESPACE = f"--namespace={cluster.NAMESPACE}"
 OWNER, STANDBY = "gw-a", "gw-b"

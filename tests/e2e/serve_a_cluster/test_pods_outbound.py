@@ -22,7 +22,13 @@ from dataplane.host.namespace import in_namespace
 from tests.support.lab.lifecycle import lab_options, need_machine, or_skip, running_lab
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400, func_only=True)]
+pytestmark = [
+    pytest.mark.alone,
+    pytest.mark.root,
+    pytest.mark.lab,
+    pytest.mark.chaos,
+    pytest.mark.timeout(400, func_only=True),
+]
 
 NODES, PORT, CONNECTIONS = ("gw-a", "gw-b", "worker-1"), 2525, 5
 FAR, PUBLIC = (addresses.CLIENT, "2001:db8:51::10"), ("192.0.2.33", "2001:db8:2::33")

@@ -20,7 +20,7 @@ from tests.support.lab.rented_server import RentedServerLab
 from tests.support.repository.pages import read_page
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(1200)]
 
 PORTS = {"shop": 8001, "mail": 8002, "admin": 8003, "newcomer": 8004, "intruder": 8005}
 """A client tells the Services apart by their ports."""

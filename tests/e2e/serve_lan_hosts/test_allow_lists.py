@@ -13,7 +13,7 @@ from tests.support.lab.home import ASK, ECHO, home_lab
 from tests.support.lab.versions import other_version, replace_daemon
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos]
 
 POOL = "expose-tcp-443"
 OTHERS = [f"10.{n // 200}.{n % 200}.0/25" for n in range(MAX_ALLOWED - 1)]

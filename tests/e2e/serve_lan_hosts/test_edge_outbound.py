@@ -15,7 +15,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.lab.home import ECHO, SERVICE, home_lab
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(240)]
 
 NEXT_HOP = "192.168.1.240"
 SEND = f"""

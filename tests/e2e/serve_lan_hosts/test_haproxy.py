@@ -25,7 +25,7 @@ from tests.support.repository.pages import read_page
 from tests.support.unpacked import Unpacked
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
 PAGE = read_page("docs/guides/haproxy.md")
 WWW, CLOUD = "www.example.com", "cloud.example.com"

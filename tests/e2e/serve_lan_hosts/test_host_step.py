@@ -14,7 +14,7 @@ from tests.support.notify.receivers import inside
 from tests.support.sites.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER, SERVICE
 from tests.support.sites.quick_start import QuickStart
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(800)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(800)]
 
 HOST, SECOND_GATEWAY = "192.168.1.21", "192.168.1.12"
 ECHO = """

@@ -29,7 +29,7 @@ from tests.support.repository.pages import read_page
 from tests.support.unpacked import Unpacked
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
 PORTS = f"{PORT}/tcp+udp"
 PRIVATE = ["10.0.0.0/8", "100.64.0.0/10", "169.254.0.0/16", "192.168.0.0/16", "198.18.0.0/15", "fc00::/7"]

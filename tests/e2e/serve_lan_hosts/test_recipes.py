@@ -22,7 +22,7 @@ from tests.support.repository.pages import read_page
 from tests.support.unpacked import Unpacked
 from tests.support.waiting import until_equal
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(400)]
 
 PAGE = read_page("docs/guides/recipes.md")
 LIST = f"import ftplib; print(*ftplib.FTP('{PUBLIC}', 'anonymous', timeout=3).nlst())"

@@ -10,7 +10,7 @@ from tests.support.repository.pages import read_page
 from tests.support.sites.home_site import CLIENT, FETCH, GATEWAYS, PUBLIC, SERVER, SERVICE
 from tests.support.sites.quick_start import COMMANDS, QuickStart
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 HOST, HOME_LINE = "192.168.1.21", "100.64.0.2"
 RESERVED = "cat /proc/sys/net/ipv4/ip_local_reserved_ports"

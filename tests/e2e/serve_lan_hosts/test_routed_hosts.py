@@ -35,7 +35,7 @@ from tests.support.lab.routed_hosts import (
 from tests.support.unpacked import Podman, Unpacked
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 FAMILIES = [(SERVICE, PUBLIC, CLIENT), (SERVICE_IPV6, PUBLIC_IPV6, CLIENT_IPV6)]
 

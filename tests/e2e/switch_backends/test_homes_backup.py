@@ -9,7 +9,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.sites.backup_site import A, B, BackupSite
 from tests.support.sites.home_site import GATEWAYS, SERVER
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.system, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(600)]
 
 POOL = "expose-tcp-80"
 

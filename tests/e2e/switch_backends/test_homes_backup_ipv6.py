@@ -10,7 +10,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.lab.home import home_lab
 from tests.support.lab.routed_hosts import ASK, PORT, PUBLIC_IPV6, SERVICE_IPV6, expose, with_ipv6
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.timeout(300)]
 
 PRIMARY = "fd00::21"
 

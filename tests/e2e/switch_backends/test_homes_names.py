@@ -12,7 +12,7 @@ from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import GATEWAYS, PUBLIC, SERVER, ip
 from tests.support.sites.quick_start import COMMANDS, QuickStart
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(600)]
 
 DNS, FIRST, SECOND, THIRD, FOURTH = (f"192.168.1.{host}" for host in (53, 50, 51, 52, 54))
 POOL, TTL_S, ALLOWANCE_S = "expose-tcp-7", 15, 10

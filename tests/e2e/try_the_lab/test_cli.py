@@ -15,6 +15,8 @@ from bgplb_lab.lab import Lab, check_prerequisites, existing_labs
 from tests.support.lab.lifecycle import need_prerequisites
 from tests.support.waiting import until
 
+pytestmark = pytest.mark.alone
+
 LAB_ID = f"c{os.getpid()}"
 COMMAND = str(Path(sys.executable).parent / "bgplb")
 
@@ -136,6 +138,7 @@ def failing(made: Lab) -> None:
     raise LabError("no bridges today")
 
 
+@pytest.mark.quick
 def test_lab_requires_root(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
     with pytest.raises(MissingPrerequisite, match="root") as refused:

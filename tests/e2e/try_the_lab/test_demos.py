@@ -18,7 +18,7 @@ from tests.support.repository.sources import REPOSITORY
 LIMIT_S = int(GUEST_TIMEOUT_S) + 200
 TARGETS = re.findall(r"^(demo[a-z-]*):", (REPOSITORY / "Makefile").read_text(), re.MULTILINE)
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(LIMIT_S)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(LIMIT_S)]
 
 
 def command_of(target: str, build: Path) -> list[str]:

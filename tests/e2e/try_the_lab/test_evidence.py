@@ -8,7 +8,7 @@ import pytest
 from tests.support.lab.lifecycle import need_machine
 from tests.support.runners.inner_pytest import run_pytest
 
-pytestmark = pytest.mark.lab
+pytestmark = [pytest.mark.alone, pytest.mark.lab]
 
 TESTS = """\
 from bgplb_lab import verify

@@ -24,6 +24,8 @@ from bgplb_lab.topology import FABRIC, LOCAL_PROGRAMS, MANAGEMENT, Host, Port, R
 from birdctl.render import SIGNAL_TABLE
 from tests.support.lab.lifecycle import need_prerequisites
 
+pytestmark = pytest.mark.alone
+
 LAB_ID = f"t{os.getpid()}"
 
 

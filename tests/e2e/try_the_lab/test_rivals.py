@@ -17,7 +17,7 @@ from tests.support.pinned import unavailable
 from tests.support.waiting import until
 
 LAB_ID = f"r{os.getpid()}"
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.alone, pytest.mark.chaos]
 
 
 @pytest.fixture(autouse=True)

@@ -8,7 +8,7 @@ from bgplb_lab.benchmarks import soak
 from bgplb_lab.etcdctl import etcdctl
 from bgplb_lab.lab import Lab
 
-pytestmark = [pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.timeout(300)]
 
 MOVES = 6
 MAX_GROWTH = 1.05

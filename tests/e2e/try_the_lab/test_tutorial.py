@@ -13,7 +13,7 @@ from bgplb_lab.lab import Lab
 from tests.support.lab.lifecycle import need_prerequisites
 from tests.support.repository.pages import read_page
 
-pytestmark = pytest.mark.lab
+pytestmark = [pytest.mark.alone, pytest.mark.lab]
 
 READ_ONLY = re.compile(r"-- (bgplb (status|history)|ip route get|bash)")
 """Commands that may be repeated, as a reader would while the site settles."""

@@ -10,7 +10,7 @@ from tests.support.sites.dns_hook import HOOK, HOOK_SCRIPT
 from tests.support.sites.home_site import SERVER, download
 from tests.support.sites.upgrading import ALL_AT_ONCE, WITH_HOST_ETCD, UpgradedSite, released_packages
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 UPGRADE = ALL_AT_ONCE
 """It waits for nothing, as a server without gateways is never OK."""

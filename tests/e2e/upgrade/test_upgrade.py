@@ -8,7 +8,7 @@ from tests.support.releases import PREVIOUS
 from tests.support.sites.home_site import CLIENT, GATEWAYS, SERVER, SERVICE
 from tests.support.sites.upgrading import UpgradedSite, downgrade, released_packages
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 NEW_PORT = 8443
 """This version exposes it, with its own defaults."""

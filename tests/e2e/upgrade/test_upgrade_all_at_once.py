@@ -16,7 +16,7 @@ from tests.support.sites.upgrading import (
     wait_healthy_on_any_etcd,
 )
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 PORTS = 443, 8443
 WITHOUT_AFFINITY = "0.4.0"

@@ -13,7 +13,7 @@ from tests.support.sites.upgrading import (
     upgrade_all_at_once,
 )
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(900)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
 DIE_AFTER = """
 import os, sys

@@ -11,7 +11,7 @@ from tests.support.sites.installation import ORCHESTRATORS, Installation
 from tests.support.sites.installed_site import no_packet_lost
 from tests.support.sites.upgrading import ALL_AT_ONCE, WITH_HOST_ETCD, released_packages, wait_healthy_on_any_etcd
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(1200)]
 
 RELEASED_SNAPSHOT = (
     "ETCDCTL_API=3 etcdctl --endpoints https://10.99.0.11:2379 --cacert /root/pki/ca.pem --cert /root/pki/root.pem"

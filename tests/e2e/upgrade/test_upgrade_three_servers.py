@@ -11,7 +11,7 @@ from tests.support.sites.home_site import SERVER
 from tests.support.sites.several_servers import SECOND, THIRD
 from tests.support.sites.upgrading import WITH_HOST_ETCD, UpgradedSite, released_packages, upgrade_all_at_once
 
-pytestmark = [pytest.mark.root, pytest.mark.servers, pytest.mark.chaos, pytest.mark.timeout(1200)]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(1200)]
 
 SERVERS = SERVER, SECOND, THIRD
 DIVERT = "dpkg-divert --local --rename --divert /usr/bin/etcd.debian --add /usr/bin/etcd"

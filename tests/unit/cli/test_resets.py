@@ -219,7 +219,7 @@ def test_a_question_times_out_and_leaves_a_scripts_input_alone(monkeypatch):
         assert (ask("Which?", 30), stdin.readline()) == (None, "reboot\n")
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(("script", "typed"), [("exec {}", 1), ("{}; exit $?", 0), ("exec {} </dev/null", 0)])
 def test_a_script_on_a_terminal_is_not_asked(script, typed):
     command = f"{sys.executable} -c 'from orchestrator.cli.terminal import is_typed; exit(10 + is_typed())'"

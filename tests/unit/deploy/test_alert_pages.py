@@ -10,7 +10,7 @@ import yaml
 from tests.support.monitoring_files import ALERTS, RULES
 from tests.support.pinned import pinned
 
-pytestmark = pytest.mark.servers
+pytestmark = [pytest.mark.slow, pytest.mark.servers]
 
 ORCH, EDGE = 'job="bgplb-orchestrator",instance="orch-1"', 'job="bgplb-edge",instance="edge-1"'
 ON, OFF, FALLS, RISES = "1x30", "0x30", "1x5 0x24", "0x5 1x24"
@@ -116,6 +116,7 @@ def test_another_sites_leader_does_not_count(tmp_path: Path):
     )
 
 
+@pytest.mark.quick
 def test_every_rule_keeps_the_sites_apart():
     for name, rule in RULES.items():
         assert not re.search(r"\b(max|min|sum|count)\(|\b(by|on) \((?!bgplb_site\b)", rule["expr"]), name

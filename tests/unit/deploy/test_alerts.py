@@ -50,6 +50,7 @@ def test_each_prometheus_alert_has_a_test_case_and_a_section_in_the_monitoring_d
     assert re.findall(r"^#+ (Bgplb\w+)$", page, re.M) == list(RULES), "in the same order"
 
 
+@pytest.mark.slow
 @pytest.mark.servers
 def test_prometheus_fires_each_alert_when_it_should(tmp_path: Path) -> None:
     promtool = pinned("promtool")
@@ -90,6 +91,7 @@ RESULTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.servers
 def test_prometheus_accepts_every_dashboard_query_and_computes_the_expected_traffic(tmp_path: Path) -> None:
     queries = {

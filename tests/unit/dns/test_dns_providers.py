@@ -123,6 +123,7 @@ async def test_a_longer_ttl_counts_until_resolvers_have_dropped_it(api, keeper, 
         assert keeper.ttl_s == ttl_s
 
 
+@pytest.mark.slow
 async def test_the_ttl_of_a_record_removed_by_rfc_2136_counts_too(tmp_path, time):
     with Knot(tmp_path) as knot:
         knot.edit(f"set www 900 A {A}")
@@ -177,7 +178,7 @@ async def test_retry_after_silences_all_names(api, keeper, time):
     assert api.addresses() == api.addresses("example.net") == {B} and not keeper.warning()
 
 
-@pytest.mark.system
+@pytest.mark.slow
 async def test_the_largest_site_stays_within_the_rate_limit(api, time):
     servers = [Server(x, "g", "", (f"203.0.113.{n}", f"2001:db8::{n}")) for n, x in enumerate("abcdefg", 1)]
     names = [SETTINGS.model_copy(update={"name": f"w{number}.example.net"}) for number in range(MAX_NAMES)]
@@ -291,7 +292,7 @@ def stored(program):
 
 
 @pytest.mark.root
-@pytest.mark.system
+@pytest.mark.slow
 async def test_a_hook_has_no_privileges_and_gets_the_token_only_as_input(program, time):
     (program.parent / "zone" / NAME / "2001:DB8:0::1").touch()
     keeper = RecordKeeper(HOOKED, ["2001:db8::1"], time)
@@ -302,7 +303,7 @@ async def test_a_hook_has_no_privileges_and_gets_the_token_only_as_input(program
 
 
 @pytest.mark.root
-@pytest.mark.system
+@pytest.mark.slow
 async def test_a_record_that_another_server_deletes_at_the_same_moment_is_restored(program, time):
     program.write_text(HOOK.replace('rm "$4"', f'rm "$4" {B}'))
     await time.run([RecordKeeper(HOOKED, (), time)], a="down")
@@ -324,7 +325,7 @@ async def test_a_record_that_another_server_deletes_at_the_same_moment_is_restor
         ("#!/bin/sh -e", "", "Exec format error"),
     ],
 )
-@pytest.mark.system
+@pytest.mark.slow
 def test_set_tries_a_hook_and_leaves_no_trace(program, bgplb, tmp_path, old, new, message):
     program.write_text(HOOK.replace(old, new))
     assert message in bgplb(f"set {NAME} --hook files").output
@@ -340,7 +341,7 @@ def test_a_hook_that_others_could_replace_is_not_run(program, bgplb, path):
 
 
 @pytest.mark.root
-@pytest.mark.system
+@pytest.mark.slow
 async def test_a_hook_that_hangs_is_ended_with_its_children(program, time, monkeypatch):
     monkeypatch.setattr(hook, "TIMEOUT_S", 3)
     program.write_text(HOOK.replace("list)", "list) sleep 100 & echo $! > ../child; wait;"))

@@ -25,7 +25,7 @@ def build_site(source: Path, files: dict[str, str]) -> subprocess.CompletedProce
     return subprocess.run(argv, cwd=source, capture_output=True, text=True, check=False)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_site_has_navigation_search_and_diagrams(tmp_path: Path) -> None:
     links = "[up](README.md#start) [here](#a-heading) [file](../notes.txt)\n"
     done = build_site(tmp_path, {"docs/README.md": INDEX, "docs/first.md": FIRST + links, "notes.txt": ""})
@@ -38,7 +38,7 @@ def test_site_has_navigation_search_and_diagrams(tmp_path: Path) -> None:
     assert "url=docs/README.html" in (site / "index.html").read_text()
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "link",
     [

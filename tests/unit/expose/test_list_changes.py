@@ -142,7 +142,7 @@ def test_counting_lost_ranges_agrees_with_sets():
         assert count_outside(ranges, others, 4) == expected
 
 
-@pytest.mark.system
+@pytest.mark.slow
 @pytest.mark.parametrize("provider", [*SEVERAL_SERVICES, "unknown"])
 def test_the_printed_filter_selects_a_service_and_is_the_manuals(folder, provider):
     if shutil.which("jq") is None:

@@ -208,7 +208,7 @@ async def test_a_request_ends_only_the_connections_that_it_names():
         assert (answer.accepted, "gateway nas; there are: gw-a" in answer.answer) == (False, True)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 async def test_a_gateway_s_connections_of_many_pools_end_in_a_few_passes():
     pools = [pool(f"p{n}", f"192.0.2.{n}/32", gateways=("gw-a", "gw-b")) for n in range(120)]
     world, leader = await settled(group(), *pools)

@@ -58,7 +58,7 @@ async def test_a_pool_starts_on_its_first_choice_and_fails_back_once(spec, order
     )
 
 
-@pytest.mark.system
+@pytest.mark.slow
 async def test_the_hold_down_grows_with_each_failure_and_is_forgotten():
     world, leader = await settled(site(), web(FIRST, SECOND))
     for factor in (1, 4, 10, 10):
@@ -72,7 +72,7 @@ async def test_the_hold_down_grows_with_each_failure_and_is_forgotten():
     assert f" {DELAY_S} s" in conditions(world)["OnBackup"]
 
 
-@pytest.mark.system
+@pytest.mark.slow
 async def test_a_drain_uses_the_backup_and_does_not_lengthen_the_hold_down():
     world, leader = await settled(site(*THREE), web("gw-c", "gw-b", "gw-a"), world=World(THREE))
     for _ in range(2):
@@ -180,7 +180,7 @@ async def test_a_name_that_the_group_lacks_is_reported(names, word, kind):
 @pytest.mark.parametrize(
     ("spec", "ordered"), [(site(*THREE), web("gw-c", "gw-b", "gw-a")), (site(*THREE, backups=("gw-a",)), web())]
 )
-@pytest.mark.system
+@pytest.mark.slow
 async def test_shards_use_a_backup_only_while_no_other_gateway_is_left(spec, ordered):
     world = World(THREE)
     world, leader = await settled(spec, replace(ordered, spread=2), world=world)
@@ -220,7 +220,7 @@ async def test_a_port_with_an_order_that_fails_only_its_own_check_takes_no_other
 
 @pytest.mark.parametrize("preempt", [False, True])
 @pytest.mark.parametrize("order", [TWO, TWO[::-1]])
-@pytest.mark.system
+@pytest.mark.slow
 async def test_the_other_ports_of_a_backend_follow_the_one_with_an_order(order, preempt):
     ports = [port(1), port(2), port(3)]
     world, leader = await settled(site(preempt=preempt), *ports)

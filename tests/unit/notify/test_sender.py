@@ -23,12 +23,15 @@ from tests.support.notify.messages import EVENT, HOSTILE, mail_url
 from tests.support.notify.receivers import HttpReceiver
 from tests.unit.notify.notifying_site import NotifyingSite
 
+pytestmark = pytest.mark.smoke
+
 
 async def errors(urls, content=None, timeout_s=60):
     jobs = [Job("send", name, url, content or message(EVENT)) for name, url in urls.items()]
     return {result.receiver: result.error async for result in run_jobs(jobs, timeout_s)}
 
 
+@pytest.mark.slow
 async def test_notification_is_delivered_to_webhook_ntfy_and_email_receivers(web):
     with SmtpReceiver() as smtp:
         urls = {
@@ -50,6 +53,7 @@ async def test_notification_is_delivered_to_webhook_ntfy_and_email_receivers(web
         assert "web moved from gw-a to gw-b: bfd down" in text
 
 
+@pytest.mark.slow
 async def test_email_notification_prevents_markup_and_header_injection():
     with SmtpReceiver() as smtp:
         assert await errors({"mail": mail_url(smtp)}, HOSTILE) == {"mail": ""}
@@ -127,6 +131,7 @@ def test_error_of_ntfy_is_shown_and_is_final_if_it_blames_the_message(web, code,
     assert (result.error, result.rejected) == (f"HTTP status {web.status} (ntfy's code {code})", rejected)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("status", "rejected"), [(301, False), (400, True), (429, False)])
 async def test_notification_redirect_is_a_failure_and_only_bad_request_is_not_retried(web, status, rejected):
     web.status = status
@@ -135,6 +140,7 @@ async def test_notification_redirect_is_a_failure_and_only_bad_request_is_not_re
     assert [(x.error, x.rejected) async for x in run_jobs(jobs, 60)] == [(f"HTTP status {status}", rejected)] * 3
 
 
+@pytest.mark.slow
 async def test_notification_delivery_errors_name_the_cause_without_leaking_the_url(web):
     web.status, (closed,) = 403, free_ports(1)
     urls = {
@@ -152,6 +158,7 @@ async def test_notification_delivery_errors_name_the_cause_without_leaking_the_u
     }
 
 
+@pytest.mark.slow
 async def test_notification_sender_verifies_tls_certificates_against_the_trust_store(web, tmp_path, monkeypatch):
     authority, tls = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     authority.issue_cert("127.0.0.1").configure_cert(tls)
@@ -168,6 +175,7 @@ async def test_notification_sender_verifies_tls_certificates_against_the_trust_s
         assert await errors(urls) == dict.fromkeys(urls, "")
 
 
+@pytest.mark.slow
 async def test_notification_sender_delivers_in_parallel_and_keeps_urls_out_of_argv_and_environ(web):
     before = set(psutil.Process().children())
     jobs = [Job("send", name, f"{web.url}/{name}/hunter2", message(EVENT)) for name in ("slow", "fast")]
@@ -179,6 +187,7 @@ async def test_notification_sender_delivers_in_parallel_and_keeps_urls_out_of_ar
     assert not child.is_running()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("total_s", "error"), [(60, ""), (1, "the cause is on this host")])
 async def test_a_slow_start_of_the_sender_is_not_charged_to_the_receiver(web, monkeypatch, total_s, error):
     start = sender_process._start
@@ -196,6 +205,7 @@ async def test_a_slow_start_of_the_sender_is_not_charged_to_the_receiver(web, mo
     assert error in found and bool(found) == bool(error)
 
 
+@pytest.mark.slow
 async def test_notification_to_an_unresponsive_receiver_times_out(web):
     assert await errors({"slow": f"{web.url}/slow"}, timeout_s=1) == {"slow": "no answer within 1 s"}
 

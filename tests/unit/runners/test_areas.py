@@ -10,6 +10,8 @@ from tests.support.repository.sources import REPOSITORY
 from tests.support.runners.affected import covered
 from tests.support.runners.tiers import AREAS, SMOKE
 
+pytestmark = [pytest.mark.slow, pytest.mark.smoke]
+
 
 def collect(*options):
     command = [sys.executable, "-m", "pytest", "--collect-only", "-q", *options, "tests"]
@@ -44,6 +46,7 @@ def test_every_smoke_entry_selects_a_test():
     assert unused(SMOKE, collect("-m", "smoke")) == []
 
 
+@pytest.mark.quick
 def test_manual_lists_every_area_and_covers_every_source_folder():
     assert list(covered()) == list(AREAS)
     folders = {path for paths in covered().values() for path in paths if re.fullmatch(r"[\w/]+", path)}

@@ -16,6 +16,8 @@ from tests.support.lab import lifecycle
 from tests.support.runners import evidence, stalls
 from tests.support.runners.inner_pytest import run_pytest
 
+pytestmark = pytest.mark.slow
+
 FAILING = """\
 import pytest
 @pytest.mark.parametrize("case", ["it's broken"])
@@ -65,6 +67,7 @@ def test_interrupted_run_names_the_running_test_and_keeps_its_logs(tmp_path):
     assert list(tmp_path.glob("cache/bgplb/test-runs/*/test_a/lab-x"))
 
 
+@pytest.mark.quick
 def test_only_the_newest_runs_are_kept(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     old = [tmp_path / f"bgplb/test-runs/20200101-{number:06}-1" for number in range(evidence.KEPT_RUNS)]
@@ -102,6 +105,7 @@ def test_lab_that_cannot_start_fails_only_in_ci(monkeypatch, ci, outcome):
     assert missing.type is busy.type is outcome
 
 
+@pytest.mark.quick
 def test_missed_speed_target_fails_only_a_benchmark_run(monkeypatch):
     with pytest.raises(AssertionError, match="mark this test"):
         speed.target("ratio", 1.0, 1.3)

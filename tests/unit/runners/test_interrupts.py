@@ -10,6 +10,8 @@ from bgplb_lab.control import wait_for
 
 from tests.support.repository.sources import REPOSITORY
 
+pytestmark = pytest.mark.slow
+
 CONFTEST = "from tests.conftest import pytest_configure\n"
 SLOW_TEARDOWN = """\
 import pathlib, pytest, time

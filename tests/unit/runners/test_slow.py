@@ -9,7 +9,7 @@ from tests.support.runners import slow
 from tests.support.runners.affected import affected_by
 from tests.support.runners.tiers import AREAS
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 FILES = {"etcd": "tests/contract/store/test_a.py", "simulation": "tests/sim/test_b.py"}
 PLUGIN = f"""
 def pytest_addoption(parser): parser.addoption("--area")

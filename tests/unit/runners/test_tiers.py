@@ -16,7 +16,10 @@ from tests.conftest import REPOSITORY, TIERS, rank_of, sweep_namespaces, tier_of
 from tests.support.pinned import BUILT, FIRST_TIER, outside_time_limit, pinned
 from tests.support.runners.tiers import NOT_SYSTEM, SYSTEM
 
+pytestmark = pytest.mark.slow
 
+
+@pytest.mark.quick
 def test_suite_runs_fast_test_directories_first_and_lab_tests_last() -> None:
     order = sorted([*TIERS, "something-new"], key=rank_of)
     assert order[:2] == ["style", "fsm"]
@@ -24,6 +27,7 @@ def test_suite_runs_fast_test_directories_first_and_lab_tests_last() -> None:
     assert order.index("dataplane") < order.index("something-new") < order.index("contract")
 
 
+@pytest.mark.quick
 def test_tier_of_a_test_file_is_its_top_level_directory_under_tests() -> None:
     assert tier_of(REPOSITORY / "tests" / "contract" / "store" / "test_x.py") == "contract"
     assert tier_of(REPOSITORY / "tests" / "test_x.py") == ""
@@ -267,6 +271,7 @@ def test_parallel_run_schedules_exclusive_tests_last_and_serially(suite: Path) -
     assert all(following[0] >= earlier[1] for earlier, following in pairwise(alone)), "one after the other"
 
 
+@pytest.mark.quick
 def test_every_entry_of_the_tier_lists_names_existing_tests() -> None:
     for entry in (*SYSTEM, *NOT_SYSTEM):
         path, _, name = entry.partition("::")

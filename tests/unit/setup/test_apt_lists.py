@@ -12,6 +12,8 @@ from tests.support.daemons.box import need
 from tests.support.repository.pages import read_page
 from tests.support.repository.sources import REPOSITORY, SETUP
 
+pytestmark = pytest.mark.slow
+
 
 def publish(mirror, version):
     """Replace the mirror's only package, as a Debian point release does."""

@@ -13,6 +13,8 @@ import pytest
 
 from tests.support.repository.sources import SETUP, load_script
 
+pytestmark = pytest.mark.slow
+
 REPOSITORY = Path(__file__).resolve().parents[3]
 LOCK = "sound==1.0 --hash=sha256:" + "0" * 64 + "\nill==2.0 --hash=sha256:" + "0" * 64 + "\n"
 REPORT = {

@@ -8,7 +8,7 @@ import pytest
 from tests.support.repository.pages import read_page
 from tests.unit.setup.newcomer import LOCKED, NEEDS, FreshClone, index
 
-pytestmark = [pytest.mark.servers, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.servers, pytest.mark.timeout(300)]
 ALL = dict.fromkeys(NEEDS, LOCKED)
 FILES = sorted(f"{name.replace('-', '_')}-{LOCKED}-py3-none-any.whl" for name in NEEDS)
 

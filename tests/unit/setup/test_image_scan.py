@@ -16,7 +16,7 @@ from bgplb_lab.pods import images
 from tests.support.pinned import outside_time_limit, pinned
 from tests.support.repository.sources import REPOSITORY, SETUP
 
-pytestmark = [pytest.mark.system, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 
 @pytest.fixture(scope="module")

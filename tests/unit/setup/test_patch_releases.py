@@ -12,7 +12,7 @@ from rattler import Channel
 from tests.support.daemons.box import need
 from tests.support.repository.sources import REPOSITORY, SETUP, load_script
 
-pytestmark = pytest.mark.system
+pytestmark = pytest.mark.slow
 ETCD = "go.etcd.io/etcd/server/v3"
 
 

@@ -60,7 +60,7 @@ def ask_on_a_busy_host():
     print("accepted:", token_of("-") == TOKEN)
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_terminal_is_asked_and_does_not_show_the_token():
     script = f"from {__name__} import ask_on_a_busy_host; ask_on_a_busy_host()"
     pid, terminal = pty.fork()

@@ -106,7 +106,7 @@ async def test_the_endpoint_keeps_no_foreign_or_known_list(depot):
     assert not folders.returned_lists()
 
 
-@pytest.mark.system
+@pytest.mark.slow
 async def test_the_agents_child_process_does_a_job_and_reports_its_error(depot, tmp_path):
     folders, save = depot
     gateway(tmp_path, "gw-b")

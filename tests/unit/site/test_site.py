@@ -102,6 +102,7 @@ def test_the_example_manifests_fit_the_example_site(site: Path) -> None:
     assert code == ExitCode.DONE and "note:" not in output
 
 
+@pytest.mark.slow
 def test_concurrent_site_applies_create_one_ca(site: Path) -> None:
     """With two CAs, half of the hosts would reject the other half."""
     place = Folder(site.parent / "pki")
