@@ -46,7 +46,7 @@ demo-egress: setup ## SRv6 egress demo: tenant connections survive a gateway fai
 # Make two targets at once. MAKEFLAGS is unset so that tests that call make do not inherit it.
 PARALLEL = @env --unset=MAKEFLAGS $(MAKE) --no-print-directory --jobs=2 PYTHON=$(PYTHON)
 PYTEST := env --unset=MAKEFLAGS $(BIN)/pytest -p tests.support.runners.evidence
-IN_AREA = $(if $(AREA),--area='$(AREA)')
+IN_AREA = 'tests/$(AREA)'
 
 check: setup ## lint, and the quick tests that need neither root nor servers
 	$(PARALLEL) lint quick
@@ -62,11 +62,11 @@ setup-system: setup ## prepare the slow tests: a browser, firewalls, clang, the 
 
 test-smoke: setup ## each real path once: packages, chart, egress, upgrade; stops at the first failure (root)
 	$(PARALLEL) setup-system site
-	$(PYTEST) -n auto --exitfirst --durations=15 -m smoke tests
+	$(PYTEST) -n auto --exitfirst --durations=15 -m "smoke and system" tests
 
-test-system: setup-system $(if $(filter-out tooling,$(AREA)),,site) ## long sweeps, the manual, daemons, labs, packages, real nodes, egress (root; AREA=...: one area of docs/reference/testing.md)
+test-system: setup-system $(if $(filter-out unit unit/docs,$(AREA)),,site) ## long sweeps, the manual, daemons, labs, packages, real nodes, egress (root; AREA=e2e/restore: one folder of tests)
 	@$(PYTHON) deploy/setup/setup.py --rpm || [ "$$CI" != true ]
-	$(PYTEST) -n auto --durations=15 -m system $(IN_AREA) tests
+	$(PYTEST) -n auto --durations=15 -m system $(IN_AREA)
 
 test-slow: setup-system site ## the system and chaos tests that are owed, stalest first; resumable (root; OPTIONS="--since main --minutes 60")
 	@$(PYTHON) deploy/setup/setup.py --rivals --traffic --rpm
@@ -81,9 +81,9 @@ quick: setup ## the tests of 'check', without lint
 every: setup ## the tests of 'test', without lint
 	$(PYTEST) -n auto --durations=15 -m "not system and not chaos and not benchmark and not vm and not containers" tests
 
-chaos: setup-system ## the full fault injection suite, with packet counts; needs an idle machine (root; AREA=...: one area)
+chaos: setup-system ## the full fault injection suite, with packet counts; needs an idle machine (root; AREA=...: one folder)
 	@$(PYTHON) deploy/setup/setup.py --rivals --traffic --rpm || [ "$$CI" != true ] # some tests run the benchmarks' labs
-	$(PYTEST) -m "chaos and not benchmark" $(IN_AREA) tests
+	$(PYTEST) -m "chaos and not benchmark" $(IN_AREA)
 
 fuzz: setup ## fuzz etcd for ten minutes as compromised agents and operators; other pools must be unaffected (root)
 	BGPLB_FUZZ_S=600 $(BIN)/pytest tests/contract/security/test_untrusted_writes.py -s -m "" -k "not untimed"
@@ -100,7 +100,7 @@ sim: setup ## simulate faults on virtual time (SEEDS=10000: number of runs; SEED
 
 vm: setup ## test WireGuard, IPVS and a failover on Debian's stock kernel, and the arm64 packages, in VMs (root; slow)
 	@$(PYTHON) deploy/setup/setup.py --vm
-	$(BIN)/pytest tests/contract/vm -m vm
+	$(BIN)/pytest tests -m vm
 
 image: venv ## build the image build/image.tar and its SBOM; needs no container engine (ARCH=arm64)
 	$(BIN)/python deploy/image/build.py $(if $(ARCH),--arch '$(ARCH)')
@@ -142,9 +142,9 @@ bench: setup ## measure 30 failovers against the baseline of BIRD and BFD alone 
 	@mkdir -p $(BUILD)
 	$(BIN)/bgplb lab bench failover --runs 30 --json $(BUILD)/bench.json
 
-bench-latency: setup-system ## check the tests' speed targets on the default timers; needs an idle machine (root; AREA=...: one area)
+bench-latency: setup-system ## check the tests' speed targets on the default timers; needs an idle machine (root; AREA=...: one folder)
 	@$(PYTHON) deploy/setup/setup.py --rivals || [ "$$CI" != true ]
-	BGPLB_BENCHMARK=1 $(PYTEST) -s -m "benchmark or timed" $(IN_AREA) tests
+	BGPLB_BENCHMARK=1 $(PYTEST) -s -m "benchmark or timed" $(IN_AREA)
 
 bench-rivals: setup ## compare outages of bgplb, keepalived and plain BIRD on the same network (root; minutes)
 	@$(PYTHON) deploy/setup/setup.py --rivals

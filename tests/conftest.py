@@ -12,7 +12,6 @@ import threading
 import types
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
-from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -23,47 +22,24 @@ from xdist.remote import Producer
 from xdist.workermanage import WorkerController
 
 from tests.support import pinned, speed
-from tests.support.runners import needs
-from tests.support.runners.scheduler import SCHEDULED_EARLY, TierScheduler, is_exclusive
-from tests.support.runners.tiers import AREAS, NOT_SYSTEM, SMOKE, SYSTEM
+from tests.support.runners import scheduler
 
 REPOSITORY = Path(__file__).resolve().parents[1]
 
-# The order in which folders of tests run, and the line that announces each. A folder
-# that is not named here runs after the quick ones, before the servers are needed.
+# The folders under tests/ in the order in which they run, and the line that announces each.
 TIERS = {
-    "style": "project rules: imports, banned calls, setup",
-    "fsm": "the core: tables, rules, properties",
-    "scripts": "scripted event sequences, compared with golden output",
-    "sim": "deterministic simulation",
-    "birdctl": "BIRD's control protocol and configuration",
-    "dataplane": "the kernel state model, and the real kernel in a namespace",
-    "config": "validation and error messages of configuration and manifests",
-    "cli": "commands, views, admin socket",
-    "destructive": "steps that delete data or can cost etcd's quorum, on a fake host",
-    "leader": "the leader loop with a fake store and fake agents",
-    "agents": "edge and node agents with in-memory dependencies",
-    "wiring": "the daemons as real processes",
-    "trust": "secret handling and least privilege",
-    "compat": "interfaces and stored data of earlier releases",
-    "docs": "documentation: links, commands, generated pages",
-    "contract": "one suite against the fake and the real etcd, BIRD and kernel",
-    "cni": "a gateway's rules beside the stand-ins for CNI plugins",
-    "kubernetes": "a real Kubernetes API server",
-    "egress": "tenant egress on a kernel with SRv6",
-    "packages": "building and installing the Debian packages",
-    "containers": "building and running the container image",
-    "vm": "kernel WireGuard and IPVS, in a guest kernel",
-    "old_kernel": "the rules on Debian 11's modular kernel, in qemu",
-    "lab": "whole labs: namespaces, real packets, faults",
+    "unit": "each package by itself, and the project's rules",
+    "sim": "golden scripts, and the deterministic simulation",
+    "migrations": "interfaces and stored data of earlier releases",
+    "contract": "the real etcd, BIRD, kernel and API server, and the daemons as processes",
+    "e2e": "what users do, on whole sites",
 }
-QUICK = ("style", "fsm", "scripts", "sim")
-LAST = ("contract", "kubernetes", "lab")
-SERVERS = ("wiring", "trust", "contract", "cni", "kubernetes", "egress", "containers", "vm", "old_kernel", "lab")
+# The folders that `make check` leaves to `make test`.
+SERVERS = ("tests/contract/", "tests/e2e/", "tests/unit/kube/", "tests/unit/lab/")
 # Markers of tests that have a make target of their own.
 ON_DEMAND = ("chaos", "vm", "containers", "benchmark")
-# Set on the tests that `SYSTEM` lists, but that run in `make test` because they are pure.
-PURE = pytest.StashKey[bool]()
+# For these selections, the text that a file must contain to have a selected test.
+ONLY_MARKED = {"smoke and system": "mark.smoke", "vm": "mark.vm"}
 # A hung lab or system test must end the run with a traceback. Beside other workers, one may take minutes.
 LAB_TIMEOUT_S = 600
 NAMESPACES = Path("/run/netns")
@@ -86,11 +62,8 @@ def tier_of(path: Path) -> str:
     return parts[0] if len(parts) > 1 else ""
 
 
-def rank_of(tier: str) -> tuple[int, int, str]:
-    """Sort key of a tier: quick ones, then the others, then those that need servers or a lab."""
-    known = list(TIERS)
-    group = 0 if tier in QUICK else 2 if tier in LAST else 1
-    return group, known.index(tier) if tier in known else len(known), tier
+def rank_of(tier: str) -> int:
+    return list(TIERS).index(tier) if tier in TIERS else len(TIERS)
 
 
 # An example's duration reflects the host's load, not the code under test.
@@ -98,12 +71,6 @@ settings.register_profile("bgplb", deadline=None, suppress_health_check=[HealthC
 # `make check` tries a fifth of the examples that `make test` does, where a test does not say how many it needs.
 settings.register_profile("bgplb-check", settings.get_profile("bgplb"), max_examples=20)
 settings.load_profile("bgplb")
-
-
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--area", choices=list(AREAS), help="collect only the files of this area (tests/support/runners/tiers.py)"
-    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -133,9 +100,13 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     return (os.cpu_count() or 1) * (1 if config.option.numprocesses == "logical" else 2)
 
 
-def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> TierScheduler:
+def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> scheduler.TierScheduler:
     """Use the tier scheduler for parallel runs."""
-    return TierScheduler(config, log)
+    return scheduler.TierScheduler(config, log)
+
+
+def pytest_configure_node(node: WorkerController) -> None:
+    node.workerinput["units_file"] = str(scheduler.units_file(node.config))
 
 
 def pytest_asyncio_loop_factories() -> dict[str, Callable[[], asyncio.AbstractEventLoop]]:
@@ -181,20 +152,12 @@ def sweep_namespaces(own: bool = False) -> list[str]:
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
-    """Do not even read the folders and files that a tier or an area leaves out."""
+    """Save the time to import files of which the run selects no test."""
     selection = config.option.markexpr
-    if (
-        "not servers" in selection
-        and collection_path.name in SERVERS
-        and collection_path.parent == REPOSITORY / "tests"
-    ):
+    if "not servers" in selection and f"{os.path.relpath(collection_path, REPOSITORY)}/" in SERVERS:
         return True
-    path = os.path.relpath(collection_path, REPOSITORY)
-    if collection_path.is_file():
-        if (area := config.getoption("area")) and not path.startswith(AREAS[area]):
-            return True
-        if selection == "smoke" and not any(entry.startswith(path) for entry in SMOKE):
-            return True
+    if selection in ONLY_MARKED and collection_path.match("test_*.py"):
+        return ONLY_MARKED[selection] not in collection_path.read_text() or None
     return None
 
 
@@ -210,31 +173,13 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if tier_of(item.path) in SERVERS:
+    """Derive the markers by which the make targets select."""
+    if item.nodeid.startswith(SERVERS):
         item.add_marker(pytest.mark.servers)
-    if any(map(item.get_closest_marker, ON_DEMAND)):
-        return
-    if item.get_closest_marker("many") or item.get_closest_marker("system"):
-        item.add_marker(pytest.mark.slow)
-    elif item.nodeid.startswith(SYSTEM) and not item.nodeid.startswith(NOT_SYSTEM):
-        if needs.is_pure(item):
-            item.stash[PURE] = True
-        else:
-            item.add_marker(pytest.mark.slow)
-    if item.nodeid.startswith(SMOKE) and item.get_closest_marker("system"):
-        item.add_marker(pytest.mark.smoke)
-
-
-@pytest.hookimpl(wrapper=True, specname="pytest_runtest_setup")
-def pytest_runtest_setup_if_pure(item: pytest.Item) -> Generator[None]:
-    with needs.refusing_programs() if PURE in item.stash else nullcontext():
-        return (yield)
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_call(item: pytest.Item) -> Generator[None]:
-    with needs.refusing_programs() if PURE in item.stash else nullcontext():
-        return (yield)
+    markers = {marker.name for marker in item.iter_markers()}
+    is_slow = tier_of(item.path) == "e2e" or not markers.isdisjoint(("slow", "many"))
+    if is_slow and markers.isdisjoint(("quick", *ON_DEMAND)):
+        item.add_marker(pytest.mark.system)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -264,16 +209,18 @@ def lab_programs() -> Iterator[None]:
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Order the tests by tier, and set the timeouts of lab and system tests."""
-    early = SCHEDULED_EARLY if hasattr(config, "workerinput") else ()
+    is_parallel = hasattr(config, "workerinput")
     items.sort(
         key=lambda item: (
-            is_exclusive(item.nodeid),
-            not item.nodeid.startswith(early),
+            scheduler.is_exclusive(item),
+            not (is_parallel and item.get_closest_marker("early")),
             rank_of(tier_of(item.path)),
         )
     )
+    if is_parallel:
+        scheduler.publish_units(config, items)
     for item in items:
-        slow = tier_of(item.path) == "lab" or item.get_closest_marker("system")
+        slow = item.get_closest_marker("alone") or item.get_closest_marker("system")
         if slow and item.get_closest_marker("timeout") is None and config.getoption("timeout") is None:
             item.add_marker(pytest.mark.timeout(LAB_TIMEOUT_S))
 

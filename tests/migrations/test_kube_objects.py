@@ -1,4 +1,7 @@
-"""Services and policies as 0.6.0 leaves them. tests/contract/kubernetes/test_gitops.py has the Secrets of older charts."""
+"""Services and policies as 0.6.0 leaves them.
+
+tests/contract/kubernetes/test_gitops.py has the Secrets of older charts.
+"""
 
 import json
 

@@ -24,6 +24,7 @@ from orchestrator.store.schema.keys import Keys
 from orchestrator.version import build_version
 from tests.migrations.surface import json_keys
 from tests.support.host_step import HIDDEN
+from tests.support.lab.fixtures import no_leftover_measurements
 from tests.support.lab.home import ASK, ECHO, HomeLab, home_lab
 from tests.support.lab.lifecycle import running_lab
 from tests.support.lab.pools import nothing_lost
@@ -38,6 +39,8 @@ from tests.support.lab.versions import (
 )
 from tests.support.releases import PREVIOUS
 from tests.support.waiting import until
+
+__all__ = ["no_leftover_measurements"]
 
 pytestmark = [
     pytest.mark.slow,

@@ -1,8 +1,9 @@
 """Fake agents: how gateways and edges respond to commands, and what edges observe of gateways.
 
 They have no store and no clock. The caller delivers their commands and collects their reports: directly from the
-core's own effects (`tests/support/fsm/world.py`), through a store in memory (`tests/support/leader/model.py`), or through etcd
-(`tests/support/daemons/fake_agents.py`). An edge uses the real fence and plan rules, with a trivial kernel.
+core's own effects (`tests/support/fsm/world.py`), through a store in memory (`tests/support/leader/model.py`), or
+through etcd (`tests/support/daemons/fake_agents.py`). An edge uses the real fence and plan rules, with a trivial
+kernel.
 """
 
 from collections.abc import Iterable, Mapping

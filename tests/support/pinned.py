@@ -23,7 +23,7 @@ FIRST_TIER = frozenset({"kubectl", "kube-apiserver", "nft12", "nft13"})
 """The only components that `make test` may download: for its real API server, and to compare versions of nft."""
 may_build = True
 """False while test files are imported, and while a test of `make test` runs."""
-_FIX = "give this test the marker `system`, or add its file to SYSTEM in tests/support/runners/tiers.py"
+_FIX = "give this test the marker `slow`"
 
 
 def outside_time_limit() -> AbstractContextManager[None]:

@@ -1,4 +1,5 @@
-"""Shares the namespaces of the kernel's contract tests."""
+"""The shared fixtures that this folder uses."""
 
-from tests.support.kernel.namespaces import make_namespace as make_namespace
-from tests.support.kernel.namespaces import namespace as namespace
+from tests.support.kernel.namespaces import make_namespace, namespace
+
+__all__ = ["make_namespace", "namespace"]

@@ -1,4 +1,7 @@
-"""A gateway container's parts that need no engine. tests/e2e/run_in_containers/test_container.py runs it under Podman."""
+"""A gateway container's parts that need no engine.
+
+tests/e2e/run_in_containers/test_container.py runs it under Podman.
+"""
 
 import subprocess
 

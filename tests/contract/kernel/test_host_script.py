@@ -1,4 +1,7 @@
-"""The script of `bgplb expose routes` on the kernel. Packets are tested in tests/e2e/serve_lan_hosts/test_routed_hosts.py."""
+"""The script of `bgplb expose routes` on the kernel.
+
+Packets are tested in tests/e2e/serve_lan_hosts/test_routed_hosts.py.
+"""
 
 import subprocess
 from contextlib import closing

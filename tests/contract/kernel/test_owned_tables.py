@@ -144,7 +144,10 @@ def path(namespace):
 
 
 def fragments(namespace):
-    """The rest of `Fragmenter` needs a responder and a qdisc: tests/contract/cni/test_reply_mtu.py repairs the whole."""
+    """The rest of `Fragmenter` needs a responder and a qdisc.
+
+    tests/contract/cni/test_reply_mtu.py repairs the whole.
+    """
     table, responder = OwnedTable(f"netdev {NftTable.FRAGMENTS}", namespace), ProbeNamespace(host_device="lo")
     return lambda n: table.ensure(host_table(TunnelLimit("lo", "10.77.0.0", n, 1280), responder, 1, 1) if n else None)
 

@@ -25,6 +25,7 @@ from tests.support.kubernetes.cluster import ControlPlane
 def pytest_itemcollected(item: pytest.Item) -> None:
     """The first test waits for the shared servers to start, which is not its own time."""
     item.add_marker(pytest.mark.timeout(300, func_only=True))
+    item.add_marker(pytest.mark.early("kubernetes"))  # one worker starts them for all
 
 
 def running() -> Iterator[ControlPlane]:

@@ -1,4 +1,7 @@
-"""The charts of a release, and the name of its image. tests/e2e/install_the_chart/test_pods_release.py installs from them."""
+"""The charts of a release, and the name of its image.
+
+tests/e2e/install_the_chart/test_pods_release.py installs from them.
+"""
 
 import subprocess
 import sys

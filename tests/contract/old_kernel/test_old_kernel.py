@@ -13,7 +13,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lab, pytest.mark.t
 
 
 def run_checks(module, folder):
-    print(machine.run([sys.executable, "-m", f"tests.old_kernel.{module}"], folder, print, TIMEOUT_S))
+    print(machine.run([sys.executable, "-m", f"tests.contract.old_kernel.{module}"], folder, print, TIMEOUT_S))
     return json.loads((folder / checks.RESULTS).read_text())
 
 

@@ -1,4 +1,4 @@
-"""A fixture that gives a test its own systemd machine."""
+"""The shared fixtures that this folder uses."""
 
 from tests.support.daemons.fixtures import box, other
 

@@ -109,7 +109,7 @@ manifests: ../manifests
 """
 """No test host has such an address, so a join is rejected after its bundle has been read."""
 ENROLMENT = ("etcd enroller", "node-agent enrol", "cluster enroller", "cluster remove")
-"""They need a cluster, so `test_enrolment.py` and `test_install.py` in `tests/contract/kubernetes` search their output."""
+"""They need a cluster, so test_enrolment.py and test_install.py in tests/contract/kubernetes search their output."""
 IN_PODS = tuple(
     f"node-agent pod {verb}" for verb in ("run", "bird", "purge", "stop-all", "await-purge", "outbound", "prepare")
 )

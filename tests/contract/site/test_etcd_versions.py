@@ -20,7 +20,7 @@ from tests.support.daemons.box import need
 from tests.support.pinned import ETCD_TIERS, bundled_etcd, etcd_program
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.slow, pytest.mark.root]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(600)]
 
 NEW_CLUSTER = {"ETCD_INITIAL_CLUSTER_TOKEN": "takeover"}
 

@@ -24,11 +24,11 @@ from bgplb_lab.topology import Profile, Topology
 
 from birdctl.render import SIGNAL_TABLE
 from tests.contract.vm.inside import RESULTS
+from tests.support.vm.machine import LEASE
 
 SETTLE_TIMEOUT_S = 240.0
 PROBE_INTERVAL_US = 20_000
 DAEMONS = ("edge-agent", "node-agent", "orchestrator")
-LEASE = {"ttl_ms": 30_000, "renew_every_ms": 5_000, "heartbeat_every_ms": 1_000, "stale_after_ms": 15_000}
 
 
 def slow() -> Topology:

@@ -18,7 +18,13 @@ pytestmark = [pytest.mark.slow, pytest.mark.early, pytest.mark.root, pytest.mark
 
 @pytest.mark.parametrize(
     "job",
-    ["wireguard", "line-probes", "failover", "ipvs-takeover", pytest.param("kube-proxy", marks=pytest.mark.chaos)],
+    [
+        pytest.param("wireguard", marks=pytest.mark.smoke),
+        "line-probes",
+        "failover",
+        "ipvs-takeover",
+        pytest.param("kube-proxy", marks=pytest.mark.chaos),
+    ],
 )
 def test_vm_job_passes_with_kernel_wireguard(job: str) -> None:
     record = RESULTS / f"{job}.xml"

@@ -31,18 +31,9 @@ def python(tmp_path_factory):
 
 
 def test_the_quick_tests_pass(python):
-    """tests/unit/style is left out: it tests the repository and its setup, which use the host's Python."""
-    options = [
-        "-q",
-        "--tb=short",
-        "-p",
-        "tests.support.runners.evidence",
-        "-n",
-        "auto",
-        "-m",
-        QUICK,
-        "--ignore=tests/unit/style",
-    ]
+    """The tests of the repository and its setup are left out, because those use the host's Python."""
+    options = ["-q", "--tb=short", "-p", "tests.support.runners.evidence", "-n", "auto", "-m", QUICK]
+    options += ["--ignore=tests/unit/style", "--ignore=tests/unit/setup", "--ignore=tests/unit/runners"]
     with subprocess.Popen([python, "-m", "pytest", *options], cwd=REPOSITORY) as run:
         try:
             assert run.wait() == 0, "the captured output names the failed tests"

@@ -1,6 +1,6 @@
 """The life cycle of a site made by `init` and `join`, on systemd hosts without bgplb's packages.
 
-tests/packages plays the five commands from the packages; tests/contract/auth/test_join.py covers the protocol.
+test_quick_start.py plays the five commands from the packages; tests/contract/auth/test_join.py covers the protocol.
 """
 
 import json

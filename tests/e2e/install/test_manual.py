@@ -1,9 +1,7 @@
 """The manual's commands on a fresh, minimal Debian 13."""
 
 import re
-import shlex
 import subprocess
-from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 
@@ -11,7 +9,8 @@ import pytest
 
 from tests.support.notify.cloudflare_api import TOKEN
 from tests.support.pinned import pinned
-from tests.support.repository.pages import REPOSITORY, Page, pages, read_page
+from tests.support.repository.pages import pages, read_page
+from tests.support.repository.shell_lines import apt_packages, programs, shell_lines
 from tests.support.sites.home_site import apt_get, download
 from tests.support.sites.lexicon import FOREIGN, HOOK, HOOKED, Lexicon, addresses_at_powerdns, start_powerdns
 from tests.support.sites.systemd_machine import SystemdMachine
@@ -20,42 +19,10 @@ pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeo
 
 PAGES = [page for page in pages() if re.fullmatch(r"README.md|docs/\w+/(?!cli.md)[^/]+", page.name)]
 OURS = {"bgplb", "bgplb-etcdctl", "bgplb-etcdutl"}
-OUR_PACKAGES = set(re.findall(r"(?m)^Package: (\S+)", (REPOSITORY / "deploy/debian/control").read_text()))
 WORKSTATION = {"ctr", "helm", "kubectl", "ssh"}
 """With these, readers already reach their cluster, its nodes' runtime or their server."""
 FIREWALLS = {"ufw", "firewalld", "iptables", "nftables"}
 """The commands of a firewall are for hosts that already have it, so no page installs it for them."""
-FENCE = re.compile(r"(?ms)^ *```(\w*)\n(.*?)^ *```$")
-PREFIXES = {"if", "then", "else", "do", "while", "until", "!", "exec", "sudo"}
-
-
-def shell_lines(page: Page) -> Iterator[str]:
-    """The lines of shell blocks and of indented blocks, without prompts, output and here-documents."""
-    indented = re.findall(r"\n\n((?: {4,}\S.*\n)+)", FENCE.sub("", page.text))
-    for language, body in (*FENCE.findall(page.text), *(("sh", each) for each in indented)):
-        script = re.sub(r"(?ms)<<(\w+)$.*?^\1$", "", body.replace("\\\n", " "))
-        if language == "console":
-            yield from re.findall(r"(?m)^[\w-]*[#$] +(.*)", script)
-        elif language == "sh":
-            yield from script.splitlines()
-
-
-def programs(line: str) -> Iterator[str]:
-    """The first word of each simple command."""
-    words = shlex.shlex(line, posix=True, punctuation_chars=True)
-    words.whitespace_split, is_first = True, True
-    for word in words:
-        if word in (";", "|", "||", "&&", "&", "("):
-            is_first = True
-        elif is_first and not re.match(r"\w+=", word):
-            yield word
-            is_first = word in PREFIXES
-
-
-def apt_packages(page: Page) -> set[str]:
-    """The packages that a page installs by name."""
-    lists = re.findall(r"(?m)\bapt(?:-get)? install ([^#;&|\n]*)", "\n".join([*shell_lines(page), *page.spans()]))
-    return {word for each in lists for word in each.split() if word[0].isalnum()} - OUR_PACKAGES
 
 
 @pytest.fixture(scope="module")
@@ -81,16 +48,6 @@ def test_a_page_runs_only_programs_that_debian_13_has_or_the_page_installs(page,
     available = OURS.union(WORKSTATION, *(programs_of[name] for name in ("", *FIREWALLS, *apt_packages(page))))
     used = {name for line in shell_lines(page) for name in programs(line) if re.fullmatch(r"\w[^/]*", name)}
     assert used - available == set(), "name its package on the page, as `apt-get install PACKAGE`"
-
-
-@pytest.mark.quick
-def test_the_scan_finds_programs_and_packages():
-    text = (
-        "Run `apt-get install -y jq bgplb`.\n\n    dig | wc\n\n  ```sh\n  A=1 curl 'x | y' && (sudo ss)  # | z\n  ```\n"
-    )
-    page = Page("", f"{text}```console\ngw-a# wg show\npeer: none\n```\n```sh\ncat <<END\nkind: Secret\nEND\n```\n")
-    found = {name for line in shell_lines(page) for name in programs(line)}
-    assert (found, apt_packages(page)) == ({"dig", "wc", "curl", "sudo", "ss", "wg", "cat"}, {"jq"})
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.run_in_containers.archive import IMAGE, Archive
-from tests.support.daemons.fixtures import box as box
 
 
 @pytest.fixture(scope="session")

@@ -1,6 +1,6 @@
 """Daemons and commands that log in to etcd, each as its own user, while it speaks TLS and loses its memory.
 
-The lab of `test_lab_failover.py` does so too, by certificate.
+The lab of tests/e2e/fail_over/test_failover.py does so too, by certificate.
 """
 
 import stat

@@ -19,10 +19,10 @@ from bgplb_lab.conditions import Conditions
 from bgplb_lab.egress import tenants
 from bgplb_lab.topology import Host, Port, ProxyMode, Role, Service, Topology
 
-from tests.contract.vm.failover import LEASE
 from tests.support.lab import rented_server
 from tests.support.repository.pages import read_page
 from tests.support.vm import node_containers, node_machine
+from tests.support.vm.machine import LEASE
 
 MANUAL = read_page("docs/guides/egress.md")
 IN_PODS = read_page("docs/guides/egress-kubernetes.md").section("Gateways and compute nodes in pods")

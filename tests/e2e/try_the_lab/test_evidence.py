@@ -11,10 +11,13 @@ from tests.support.runners.inner_pytest import run_pytest
 pytestmark = [pytest.mark.alone, pytest.mark.lab]
 
 TESTS = """\
+import pytest
 from bgplb_lab import verify
 from bgplb_lab.faults import catalog
 from bgplb_lab.probes import Prober
 from tests.support.lab.fixtures import healthy, no_leftover_measurements, whole_lab
+
+pytestmark = pytest.mark.alone
 
 def test_first(whole_lab, healthy):
     Prober(whole_lab)
@@ -29,10 +32,10 @@ def test_next(whole_lab, healthy):
 
 def test_failed_lab_test_keeps_logs_status_and_history_and_leaves_no_prober_running(tmp_path):
     need_machine()
-    (tmp_path / "test_lab_inner.py").write_text(TESTS)
+    (tmp_path / "test_inner.py").write_text(TESTS)
     output, summary = run_pytest(tmp_path, "-p", "tests.support.runners.evidence")
     assert "1 failed, 1 passed" in output
-    at_failure, at_removal = (Path(summary["evidence"], "test_lab_inner", name) for name in ("test_first.call", "."))
+    at_failure, at_removal = (Path(summary["evidence"], "test_inner", name) for name in ("test_first.call", "."))
     for folder in (at_failure, at_removal):
         (lab,) = folder.glob("lab-*")
         assert json.loads((lab / "status.json").read_text())["pools"][0]["owner"] == "gw-a"

@@ -1,4 +1,6 @@
-"""What the commands for exposures cost, beside the previous release: `python -m tests.support.benchmarks.exposure_costs`.
+"""What the commands for exposures cost, beside the previous release.
+
+Run it with `python -m tests.support.benchmarks.exposure_costs`.
 
 `folder` needs no site, and gives CPU times. `site` runs a home lab of each version, and so needs root. Exits with 1 if
 a figure exceeds its target or, where that is not met yet, what has been reached.

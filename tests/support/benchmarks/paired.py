@@ -1,4 +1,6 @@
-"""Compare this tree with the previous release in one run: `python -m tests.support.benchmarks.paired instructions|outage`.
+"""Compare this tree with the previous release in one run.
+
+Run it with `python -m tests.support.benchmarks.paired instructions|outage`.
 
 Exits with 1 if a figure exceeds its target.
 """

@@ -1,4 +1,6 @@
-"""CPU time of everyday commands on a server, beside the previous release's: `python -m tests.support.benchmarks.startup`.
+"""CPU time of everyday commands on a server, beside the previous release's.
+
+Run it with `python -m tests.support.benchmarks.startup`.
 
 The two versions take turns on one site, and each ratio is the median of the pairs. Exits with 1 if a target is missed.
 """

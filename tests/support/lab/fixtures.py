@@ -18,7 +18,7 @@ from tests.support.lab.lifecycle import lab_options, need_machine, running_lab, 
 def whole_lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
     """A lab with every daemon, named after the module and this process, made with the module's `OPTIONS`."""
     need_machine()
-    module = Path(str(request.path)).stem.removeprefix("test_lab_")
+    module = Path(str(request.path)).stem.removeprefix("test_")
     topology = standard.topology(getattr(request.module, "OPTIONS", lab_options()))
     lab = Lab(f"{module[:4]}{os.getpid()}", print, topology)
     with running_lab(lab):
@@ -27,7 +27,9 @@ def whole_lab(request: pytest.FixtureRequest) -> Iterator[Lab]:
 
 @pytest.fixture(autouse=True)
 def no_leftover_measurements(request: pytest.FixtureRequest) -> Iterator[None]:
-    fixtures = request.node.funcargs  # after Ctrl-C, pytest drops the attribute before the teardown
+    """Stop what a test that runs alone left measuring, so that the next one counts only its own packets."""
+    # After Ctrl-C, pytest drops the attribute before the teardown.
+    fixtures = request.node.funcargs if request.node.get_closest_marker("alone") else {}
     yield
     for lab in {value for value in fixtures.values() if isinstance(value, Lab)}:
         stop_measurements(lab)

@@ -16,6 +16,10 @@ from tests.support.repository.sources import REPOSITORY
 
 INSTALL = "apt-get install -qq -o Dpkg::Use-Pty=0 --no-install-recommends"
 BIRD_TESTS = ".venv/bin/pytest -q tests/contract/bird tests/unit/birdctl"
+PACKAGE_TESTS = (
+    "tests/e2e/build_a_release --ignore tests/e2e/build_a_release/test_own_python.py "
+    "tests/e2e/install/test_installed.py tests/e2e/install/test_repeated_setup.py"
+)
 COMMIT = "git add -A; git commit -qm test --allow-empty"
 """The package build takes its version from git."""
 STEPS = {
@@ -27,8 +31,8 @@ STEPS = {
     "test": f"{INSTALL} bird2; make test",
     "etcd": ".venv/bin/pytest -q -m 'not system and not chaos' tests/contract/store tests/contract/auth",
     "etcd-setup": ".venv/bin/pytest -q tests/contract/site",
-    "packages": f"{COMMIT}; .venv/bin/pytest -q --area=packages tests/packages",
-    "container": f"{COMMIT}; .venv/bin/pytest -q --area=container tests/lab",
+    "packages": f"{COMMIT}; .venv/bin/pytest -q {PACKAGE_TESTS}",
+    "container": f"{COMMIT}; .venv/bin/pytest -q tests/e2e/run_in_containers",
     "quick-start": f"{COMMIT}; .venv/bin/pytest -q tests/e2e/install/test_quick_start.py",
 }
 CLONE = "root/bgplb"

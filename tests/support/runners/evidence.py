@@ -1,4 +1,4 @@
-"""A pytest plugin (`-p tests.support.runners.evidence`) that keeps what explains a failure, and ends the output with a summary.
+"""A pytest plugin that keeps what explains a failure, and ends the output with a summary.
 
 Each run gets a folder in the cache, with junit.xml and stalls.log. A test file with a failure has a subfolder there.
 """

@@ -1,37 +1,63 @@
-"""Schedules tests across workers: those that mostly wait run in parallel, and labs run alone."""
+"""Schedules tests across workers: those that mostly wait run in parallel, and those marked `alone` run last.
+
+The scheduler runs in the main process, which sees no markers. So the first worker writes it each test's unit.
+"""
+
+import json
+import tempfile
+from functools import cached_property
+from pathlib import Path
 
 import pytest
 from xdist.remote import Producer
 from xdist.scheduler import LoadScopeScheduling
 from xdist.workermanage import WorkerController
 
-from tests.support.runners.tiers import FIRST_TIER_LAB
-
-SCHEDULED_PER_TEST = tuple(
-    f"tests/{folder}/" for folder in ("agents", "contract/bird", "contract/kernel", "fsm", "leader", "sim", "wiring")
+SCHEDULED_PER_TEST = (
+    "tests/contract/bird/",
+    "tests/contract/daemons/",
+    "tests/contract/kernel/",
+    "tests/sim/",
+    "tests/unit/agent/",
+    "tests/unit/edge/",
+    "tests/unit/egress/",
+    "tests/unit/fsm/",
+    "tests/unit/gateway/",
+    "tests/unit/leader/",
 )
 """Folders with independent tests. Other files stay on one worker, since their tests may share a server."""
+EXCLUSIVE = "alone:"
+UNITS_FILE = pytest.StashKey[Path]()
 
 
-SCHEDULED_EARLY = (
-    # Each of these keeps one processor busy for minutes, in a guest kernel.
-    "tests/e2e/send_egress/test_connection_survival.py",
-    "tests/e2e/send_egress/test_failover.py",
-    # The tests of each folder share servers or builds.
-    "tests/contract/kubernetes/",
-    "tests/packages/",
-    "tests/contract/vm/",
-    # These wait for timers. At the end of a run they would leave the processors idle.
-    FIRST_TIER_LAB,
-    "tests/contract/bird/test_gateway.py",
-    "tests/contract/store/test_store.py",
-)
-"""Each of these goes to one worker as a whole, at the start of the run, so that CPU-bound tests run beside it."""
+def is_exclusive(item: pytest.Item) -> bool:
+    """Whether a test runs last and alone. One that is marked `early` tolerates load, unlike the rest of its file."""
+    return bool(item.get_closest_marker("alone")) and not item.get_closest_marker("early")
 
 
-def is_exclusive(nodeid: str) -> bool:
-    """Whether a test runs last and alone. Labs do, because they count packets; that of `make test` tolerates load."""
-    return nodeid.startswith("tests/lab/test_lab_") and nodeid != FIRST_TIER_LAB
+def unit_of(item: pytest.Item) -> str:
+    """The name of the tests that go to one worker together."""
+    file = item.nodeid.partition("::")[0]
+    if early := item.get_closest_marker("early"):
+        return early.args[0] if early.args else file
+    if is_exclusive(item):
+        return EXCLUSIVE + file
+    return item.nodeid if file.startswith(SCHEDULED_PER_TEST) else file
+
+
+def units_file(config: pytest.Config) -> Path:
+    """In the main process: the file to which the first worker writes."""
+    if UNITS_FILE not in config.stash:
+        folder = tempfile.TemporaryDirectory(prefix="bgplb-units-")
+        config.add_cleanup(folder.cleanup)
+        config.stash[UNITS_FILE] = Path(folder.name, "units.json")
+    return config.stash[UNITS_FILE]
+
+
+def publish_units(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """In a worker, before it reports its tests."""
+    if config.workerinput["workerid"] == "gw0":
+        Path(config.workerinput["units_file"]).write_text(json.dumps({item.nodeid: unit_of(item) for item in items}))
 
 
 class TierScheduler(LoadScopeScheduling):
@@ -41,13 +67,15 @@ class TierScheduler(LoadScopeScheduling):
         super().__init__(config, log)
         config.option.loadscopereorder = False  # the default would run the largest files first
 
+    @cached_property
+    def _units(self) -> dict[str, str]:
+        return json.loads(units_file(self.config).read_text())
+
     def _split_scope(self, nodeid: str) -> str:
-        if scope := next((each for each in SCHEDULED_EARLY if nodeid.startswith(each)), None):
-            return scope
-        return nodeid if nodeid.startswith(SCHEDULED_PER_TEST) else nodeid.split("::", 1)[0]
+        return self._units[nodeid]
 
     def _assign_work_unit(self, node: WorkerController) -> None:
-        if is_exclusive(next(iter(self.workqueue))) and len(self.nodes) > 1:
+        if next(iter(self.workqueue)).startswith(EXCLUSIVE) and len(self.nodes) > 1:
             # The first worker waits until the others have finished their queues.
             if node is not self.nodes[0]:
                 node.shutdown()

@@ -1,7 +1,7 @@
-"""Run the system and chaos tests that are owed, stalest first, and print the state of each area: `make test-slow`.
+"""Run the system and chaos tests that are owed, stalest first, and print the state of each file: `make test-slow`.
 
-An area is owed until it passes, and again after a change that affects it. Exits with 1 while any is owed.
-The record has a line of JSON for each run, so the records of several machines can be concatenated.
+A file is owed until it passes, and again after a change that affects it. Exits with 1 while any is owed.
+The record has a line of JSON for each run of a file, so the records of several machines can be concatenated.
 """
 
 import argparse
@@ -13,24 +13,29 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter, defaultdict
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
-from xml.etree import ElementTree
 
 import msgspec
+import pytest
+from msgspec.structs import replace
 
 from tests.support.repository.pages import Page
-from tests.support.runners.affected import affected_by
-from tests.support.runners.tiers import AREAS
+from tests.support.runners.affected import affects, area_of, areas, covered
+from tests.support.runners.progress import Progress
 
 PYTEST = (sys.executable, "-m", "pytest")
-TIERS = {"system": ("-m", "system", "-n", "auto"), "chaos": ("-m", "chaos and not benchmark")}
+PLUGINS = ("-p", "tests.support.runners.evidence", "-p", "tests.support.runners.progress")
+TARGETS = {"system": ("-m", "system", "-n", "auto"), "chaos": ("-m", "chaos and not benchmark")}
 RECORD = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "bgplb/slow-tests.jsonl"
+RECORD_EVERY_S = 2
 
 
 class Job(NamedTuple):
-    area: str
-    tier: str
+    file: str
+    target: str
 
 
 class Run(msgspec.Struct):
@@ -54,134 +59,198 @@ def clean_commit() -> str:
     return "" if git("status", "--porcelain") else git("rev-parse", "HEAD")
 
 
-def changed_since(commit: str) -> list[str]:
-    tracked = git("diff", "--name-only", "--no-renames", "--end-of-options", commit, "--")
-    return [*tracked.splitlines(), *git("ls-files", "--others", "--exclude-standard").splitlines()]
+class Changes:
+    """The files that differ from a commit."""
+
+    def __init__(self, commit: str) -> None:
+        tracked = git("diff", "--name-only", "--no-renames", "--end-of-options", commit, "--")
+        self.files = [*tracked.splitlines(), *git("ls-files", "--others", "--exclude-standard").splitlines()]
+        self._has_same_commands = False
+        if "README.md" in self.files:
+            before, after = git("show", f"{commit}:README.md"), Path("README.md").read_text()
+            self._has_same_commands = Page("", before).blocks("console") == Page("", after).blocks("console")
+
+    def affecting(self, test_file: str) -> str | None:
+        """The first changed file that affects these tests."""
+        return next((file for file in self.files if self._affects(file, test_file)), None)
+
+    def _affects(self, file: str, test_file: str) -> bool:
+        """Many labs install with the README's commands, but an edit to the rest of it does not affect them."""
+        if file == "README.md" and self._has_same_commands:
+            return file in covered()[area_of(test_file)]
+        return affects(file, test_file)
 
 
-def areas_affected(file: str, since: str) -> set[str]:
-    """Many labs install with the README's commands, but an edit to the rest of it does not affect them."""
-    if file == "README.md":
-        before, after = Page(file, git("show", f"{since}:{file}")), Page(file, Path(file).read_text())
-        if before.blocks("console") == after.blocks("console"):
-            return {"manual", "packages", "tooling"}
-    return affected_by(file)
-
-
-def find_jobs(areas: list[str], tier: str) -> list[Job]:
-    """Leave out the areas that have no test in this tier."""
-    command = [*PYTEST, "--collect-only", "-q", *TIERS[tier], *(entry for area in areas for entry in AREAS[area])]
+def find_jobs(folders: list[str], target: str) -> Counter[Job]:
+    """The files with tests of this target, and the number of those."""
+    command = [*PYTEST, "--collect-only", "-q", *TARGETS[target], *(f"tests/{folder}" for folder in folders)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode not in (0, 5):  # 5: no tests
+    if done.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
         sys.exit(done.stdout[-3000:] + done.stderr)
-    tests = [line for line in done.stdout.splitlines() if "::" in line]
-    return [Job(area, tier) for area in areas if any(test.startswith(AREAS[area]) for test in tests)]
+    tests = [line for line in done.stdout.partition("\n\n")[0].splitlines() if "::" in line]
+    return Counter(Job(test.partition("::")[0], target) for test in tests)
 
 
-def read_record(file: Path, jobs: list[Job]) -> dict[Job, list[Run]]:
-    """Return each job's runs, oldest first, after a placeholder."""
-    try:
-        runs = msgspec.json.Decoder(Run).decode_lines(file.read_bytes()) if file.exists() else []
-    except msgspec.DecodeError as error:
-        sys.exit(f"{file}: {error}")
-    runs.sort(key=lambda run: run.started_s)
-    return {job: [Run(job), *(run for run in runs if run.job == job)] for job in jobs}
+class Record:
+    """The runs of some jobs, oldest first, and what follows from them."""
 
-
-def why_owed(last: Run, any_change: bool) -> str:
-    if last.result != "passed":
-        return f"{last.result} at {last.commit[:8]}" if last.commit else last.result
-    try:
-        changed = changed_since(last.commit)
-    except subprocess.CalledProcessError:
-        return "this clone lacks that commit"
-    causes = (file for file in changed if any_change or last.job.area in areas_affected(file, last.commit))
-    return next((f"{file} changed" for file in causes), "")
-
-
-def execute(job: Job, commit: str, limit_s: float) -> Run:
-    """Run with CI=true, so that a missing component cannot turn an area into skips."""
-    run = Run(job, commit, time.time())
-    with tempfile.NamedTemporaryFile() as results:
-        options = [
-            "-p",
-            "tests.support.runners.evidence",
-            *TIERS[job.tier],
-            f"--junitxml={results.name}",
-            f"--area={job.area}",
-        ]
-        process = subprocess.Popen([*PYTEST, *options], env=os.environ | {"CI": "true"}, start_new_session=True)
+    def __init__(self, file: Path, jobs: list[Job], any_change: bool) -> None:
         try:
-            run.result = "failed" if process.wait(limit_s) else "passed"
-        except subprocess.TimeoutExpired:
-            run.result = "stopped"
-        finally:
-            process.terminate()  # pytest then removes its labs
-            process.wait()
-        for case in ElementTree.fromstring(results.read() or "<none/>").iterfind(".//testcase[@name]"):
-            tags = {each.tag for each in case}
-            if tags & {"failure", "error"}:
-                run.failed.append(f"{case.get('classname').replace('.', '/')}.py::{case.get('name')}")
-            else:
-                run.skipped += "skipped" in tags
-                run.passed += "skipped" not in tags
-    run.duration_s = round(time.time() - run.started_s, 1)
-    return run
+            runs = msgspec.json.Decoder(Run).decode_lines(file.read_bytes()) if file.exists() else []
+        except msgspec.DecodeError as error:
+            sys.exit(f"{file}: {error}")
+        runs.sort(key=lambda run: run.started_s)
+        self.runs = {job: [Run(job), *(run for run in runs if run.job == job)] for job in jobs}
+        self._file, self._any_change = file, any_change
+        self._changes: dict[str, Changes] = {}
+
+    def add(self, run: Run) -> None:
+        if clean_commit() != run.commit:
+            sys.exit("slow: the checkout changed during the tests, so their result is not recorded")
+        self.runs[run.job].append(run)
+        self._file.parent.mkdir(parents=True, exist_ok=True)
+        with self._file.open("a") as file:
+            print(json.dumps(msgspec.to_builtins(run)), file=file)
+
+    def why_owed(self, job: Job) -> str:
+        last = self.runs[job][-1]
+        if last.result != "passed":
+            return f"{last.result} at {last.commit[:8]}" if last.commit else last.result
+        if last.commit not in self._changes:
+            try:
+                self._changes[last.commit] = Changes(last.commit)
+            except subprocess.CalledProcessError:
+                return "this clone lacks that commit"
+        changes = self._changes[last.commit]
+        cause = next(iter(changes.files), None) if self._any_change else changes.affecting(job.file)
+        return f"{cause} changed" if cause else ""
 
 
-def run_owed(history: dict[Job, list[Run]], record: Path, budget_s: float, any_change: bool) -> None:
-    """Skip a job whose last run took longer than the time that is left, and stop one that overruns."""
+class Batch:
+    """One pytest run of several files, which can so share servers and workers. Each is recorded as soon as it ends."""
+
+    def __init__(self, sizes: dict[Job, int], commit: str, record: Record) -> None:
+        self._unrecorded, self._commit, self._record = dict(sizes), commit, record
+        self._recorded: list[Run] = []
+
+    def execute(self, deadline: float) -> None:
+        """Run with CI=true, so that a missing component cannot turn a file into skips."""
+        jobs = list(self._unrecorded)
+        with tempfile.NamedTemporaryFile() as temporary:
+            progress = Path(temporary.name)
+            options = [*PLUGINS, *TARGETS[jobs[0].target], f"--progress={progress}", *(job.file for job in jobs)]
+            process = subprocess.Popen([*PYTEST, *options], env=os.environ | {"CI": "true"}, start_new_session=True)
+            try:
+                while process.poll() is None and (left_s := deadline - time.monotonic()) > 0:
+                    with suppress(subprocess.TimeoutExpired):
+                        process.wait(min(left_s, RECORD_EVERY_S))
+                    self._record_finished(read_progress(progress))
+            finally:
+                exit_code = process.poll()
+                process.terminate()  # pytest then removes its labs
+                process.wait()
+            self._record_finished(tests := read_progress(progress))
+        if exit_code is None:
+            for job in self._unrecorded:
+                if started := tests[job.file]:
+                    run = self._summary(job, started, "stopped")
+                    self._record.add(replace(run, duration_s=round(time.time() - run.started_s, 1)))
+        elif exit_code and not any(run.failed for run in self._recorded):
+            # The fault is in no test's result, such as that of an import or of the session's end.
+            for job in self._unrecorded or [self._recorded[-1].job]:
+                self._record.add(Run(job, self._commit, time.time(), result="failed"))
+
+    def _record_finished(self, tests: dict[str, list[Progress]]) -> None:
+        for job, size in list(self._unrecorded.items()):
+            outcomes = [test.outcome for test in tests[job.file]]
+            if len(outcomes) >= size and "running" not in outcomes:
+                run = self._summary(job, tests[job.file], "failed" if "failed" in outcomes else "passed")
+                self._record.add(run)
+                self._recorded.append(run)
+                del self._unrecorded[job]
+
+    def _summary(self, job: Job, tests: list[Progress], result: str) -> Run:
+        outcomes = Counter(test.outcome for test in tests)
+        failed = [test.test for test in tests if test.outcome == "failed"]
+        started_s, duration_s = min(test.started_s for test in tests), round(sum(test.duration_s for test in tests), 1)
+        return Run(job, self._commit, started_s, duration_s, result, outcomes["passed"], outcomes["skipped"], failed)
+
+
+def read_progress(file: Path) -> dict[str, list[Progress]]:
+    """The state of each file's tests that have started."""
+    complete_lines = file.read_bytes().rpartition(b"\n")[0]
+    latest = {each.test: each for each in msgspec.json.Decoder(Progress).decode_lines(complete_lines)}
+    by_file = defaultdict(list)
+    for each in latest.values():
+        by_file[each.test.partition("::")[0]].append(each)
+    return by_file
+
+
+def next_batch(waiting: list[Run], left_s: float) -> list[Job]:
+    """The stalest file whose last run fits into the time that is left, and as many of its area as fit with it."""
+    batch: list[Job] = []
+    for last in waiting:
+        first = batch[0] if batch else last.job
+        if (area_of(first.file), first.target) == (
+            area_of(last.job.file),
+            last.job.target,
+        ) and last.duration_s < left_s:
+            batch.append(last.job)
+            left_s -= last.duration_s
+    return batch
+
+
+def run_owed(record: Record, sizes: Counter[Job], budget_s: float) -> None:
+    """Try each owed file once, and stop what overruns."""
     deadline, commit = time.monotonic() + budget_s, clean_commit()
-    for last in sorted((runs[-1] for runs in history.values()), key=lambda run: run.started_s):
-        if (left_s := deadline - time.monotonic()) > last.duration_s and (why := why_owed(last, any_change)):
-            if not commit:
-                sys.exit("slow: commit your changes first, because results are recorded by commit")
-            print(f"slow: {' '.join(last.job)} ({why})", flush=True)
-            run = execute(last.job, commit, left_s)
-            if clean_commit() != commit:
-                sys.exit("slow: the checkout changed during the tests, so their result is not recorded")
-            history[run.job].append(run)
-            record.parent.mkdir(parents=True, exist_ok=True)
-            with record.open("a") as file:
-                print(json.dumps(msgspec.to_builtins(run)), file=file)
+    waiting = [runs[-1] for job, runs in record.runs.items() if record.why_owed(job)]
+    waiting.sort(key=lambda run: run.started_s)
+    while batch := next_batch(waiting, deadline - time.monotonic()):
+        if not commit:
+            sys.exit("slow: commit your changes first, because results are recorded by commit")
+        for job in batch:
+            print(f"slow: {' '.join(job)} ({record.why_owed(job)})", flush=True)
+        Batch({job: sizes[job] for job in batch}, commit, record).execute(deadline)
+        waiting = [last for last in waiting if last.job not in batch]
 
 
-def report(history: dict[Job, list[Run]], any_change: bool) -> int:
+def report(record: Record) -> int:
     """Print each job's last pass and the figures of its last run. Returns how many are owed."""
-    row, owed = "{:20} {:6} {:9} {:>6} {:>7} {:>7}  {}".format, 0
-    print(row("AREA", "TIER", "PASSED AT", "PASSED", "SKIPPED", "MINUTES", "OWED"))
-    for job, runs in sorted(history.items()):
+    row, owed = "{:62} {:6} {:9} {:>6} {:>7} {:>7}  {}".format, 0
+    print(row("FILE", "TARGET", "PASSED AT", "PASSED", "SKIPPED", "MINUTES", "OWED"))
+    for job, runs in sorted(record.runs.items()):
         last, commit = runs[-1], next((run.commit[:8] for run in reversed(runs) if run.result == "passed"), "-")
-        owed += bool(why := why_owed(last, any_change))
+        owed += bool(why := record.why_owed(job))
         figures = (last.passed, last.skipped, f"{last.duration_s / 60:.1f}") if last.commit else "---"
         print(row(*job, commit, *figures, why).rstrip(), *last.failed[:3], sep="\n    ")
-    total_s = sum(runs[-1].duration_s for runs in history.values())
-    print(f"{owed} of {len(history)} owed; the last runs took {total_s / 60:.0f} minutes in all")
+    total_s = sum(runs[-1].duration_s for runs in record.runs.values())
+    print(f"{owed} of {len(record.runs)} owed; their tests last took {total_s / 60:.0f} minutes in all")
     return owed
 
 
 def main(argv: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--area", nargs="+", choices=AREAS, default=list(AREAS), metavar="AREA", help="only these")
-    parser.add_argument("--tier", nargs="+", choices=TIERS, default=list(TIERS))
-    parser.add_argument("--since", metavar="COMMIT", help="only the areas that the changes since this commit affect")
-    parser.add_argument("--all", action="store_true", help="let every change affect every area, as for a release")
+    parser.add_argument("--area", nargs="+", default=areas(), metavar="FOLDER", help="only these, below tests/")
+    parser.add_argument("--target", nargs="+", choices=TARGETS, default=list(TARGETS))
+    parser.add_argument("--since", metavar="COMMIT", help="only the files that the changes since this commit affect")
+    parser.add_argument("--all", action="store_true", help="let every change affect every file, as for a release")
     parser.add_argument("--minutes", type=float, default=math.inf, help="the time budget; 0 only prints the table")
     parser.add_argument("--record", type=Path, default=RECORD, help="default: %(default)s")
     options = parser.parse_args(argv)
-    os.environ.pop("PYTEST_ADDOPTS", None)  # it could select part of an area
+    os.environ.pop("PYTEST_ADDOPTS", None)  # it could select part of a file
+    if unknown := [area for area in options.area if "::" in area or not Path("tests", area).exists()]:
+        parser.error(f"--area: there is no tests/{unknown[0]}")
     try:
-        changed = changed_since(options.since) if options.since else []
-        affected = {area for file in changed for area in areas_affected(file, options.since)}
+        changes = Changes(options.since) if options.since else None
     except subprocess.CalledProcessError as error:
         parser.error(f"--since: {error.stderr.strip()}")
-    areas = [area for area in options.area if area in affected or not options.since]
-    history = read_record(options.record, [job for tier in options.tier if areas for job in find_jobs(areas, tier)])
+    sizes = sum((find_jobs(options.area, target) for target in options.target), Counter())
+    record = Record(options.record, [job for job in sizes if not changes or changes.affecting(job.file)], options.all)
     try:
-        run_owed(history, options.record, 60 * options.minutes, options.all)
+        run_owed(record, sizes, 60 * options.minutes)
     except KeyboardInterrupt:
         print("slow: interrupted; the same command continues")
-    return 1 if report(history, options.all) else 0
+    return 1 if report(record) else 0
 
 
 if __name__ == "__main__":

@@ -1,4 +1,6 @@
-"""Clients of tests/support/sites/backup_site.py. Run as `backup_clients.py KIND ADDRESS PORT` in the client's namespace.
+"""Clients of tests/support/sites/backup_site.py.
+
+Run as `backup_clients.py KIND ADDRESS PORT` in the client's namespace.
 
 Each request prints its start and end on the monotonic clock, and the answer or "!" and the error.
 """

@@ -19,6 +19,8 @@ BOOTED = "the stock kernel is up"
 """The first line that the guest prints."""
 BOOT_WITHIN_S, PROGRESS_INTERVAL_S = 300.0, 10.0
 MEMORY = "3G"
+LEASE = {"ttl_ms": 30_000, "renew_every_ms": 5_000, "heartbeat_every_ms": 1_000, "stale_after_ms": 15_000}
+"""The lease of daemons under emulation, which is slower by an unknown factor."""
 PROGRAMS = {
     "qemu-system-x86_64": "qemu-system-x86",
     "busybox": "busybox-static",

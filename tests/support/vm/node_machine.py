@@ -23,10 +23,9 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.pods import images, nodes
 from bgplb_lab.topology import Host, Service
 
-from tests.contract.vm.failover import LEASE
 from tests.support.lab.rented_server import RentedServerLab
 from tests.support.pinned import unavailable
-from tests.support.vm.machine import Missing, boots_with, stock_kernel
+from tests.support.vm.machine import LEASE, Missing, boots_with, stock_kernel
 
 SPEC, SOCKET = "kubernetes/guest-spec", "/run/lab/guest.sock"
 BOOT_MODULES = "virtio_pci virtio_blk virtio_net 9pnet_virtio 9p overlay crc32c_generic ext4 tun"

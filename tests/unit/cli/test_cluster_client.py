@@ -1,4 +1,7 @@
-"""The choice of an orchestrator's pod, with a stand-in for kubectl. tests/e2e/install_the_chart/test_pods.py has real nodes."""
+"""The choice of an orchestrator's pod, with a stand-in for kubectl.
+
+tests/e2e/install_the_chart/test_pods.py has real nodes.
+"""
 
 import json
 import os

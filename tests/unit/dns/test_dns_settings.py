@@ -85,7 +85,7 @@ def test_a_field_of_a_later_version_is_kept_and_reported():
 
 
 def test_without_new_features_the_file_and_its_digest_are_those_of_the_last_release():
-    text = json.loads((Path(__file__).parents[2] / "compat/hosts/0.5.0.json").read_text())["etc/dns.yaml"]
+    text = json.loads((Path(__file__).parents[3] / "tests/migrations/hosts/0.5.0.json").read_text())["etc/dns.yaml"]
     assert as_text(read(text)) == text
     assert digest(read(FILE)) == "a7c4a808c80d" != digest(read(f"{FILE}  ports: [443]"))
 

@@ -1,4 +1,7 @@
-"""When an edge takes flows out of an operator's flowtable. `tests/contract/old_kernel/in_flowtable.py` has the kernel's part."""
+"""When an edge takes flows out of an operator's flowtable.
+
+`tests/contract/old_kernel/in_flowtable.py` has the kernel's part.
+"""
 
 import asyncio
 import errno

@@ -1,4 +1,7 @@
-"""Which routing tables are isolated at boot, on a fake kernel. tests/contract/daemons/test_isolation.py has the real one."""
+"""Which routing tables are isolated at boot, on a fake kernel.
+
+tests/contract/daemons/test_isolation.py has the real one.
+"""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""A LAN host sees its clients by default, and hiding them is a choice. Packets are tested in tests/lab."""
+"""A LAN host sees its clients by default, and hiding them is a choice. Packets are tested in tests/e2e."""
 
 import json
 from dataclasses import replace

@@ -1,4 +1,4 @@
-"""`expose --via` and `--lan`, and `gateway backup`. Packets are tested in tests/packages."""
+"""`expose --via` and `--lan`, and `gateway backup`. Packets are tested in tests/e2e."""
 
 from dataclasses import replace
 

@@ -1,4 +1,4 @@
-"""The options and subcommands of `bgplb expose` for LAN hosts. Packets are tested in tests/lab."""
+"""The options and subcommands of `bgplb expose` for LAN hosts. Packets are tested in tests/e2e."""
 
 import json
 from dataclasses import replace

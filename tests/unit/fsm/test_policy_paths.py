@@ -1,4 +1,7 @@
-"""An egress policy's path probes, connection limits and reserved addresses. tests/unit/leader runs them in the leader."""
+"""An egress policy's path probes, connection limits and reserved addresses.
+
+tests/unit/leader runs them in the leader.
+"""
 
 from dataclasses import replace
 

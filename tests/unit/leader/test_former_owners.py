@@ -1,4 +1,7 @@
-"""The leader lets a gateway finish its connections after a planned move. tests/sim/scripts has the pool's transitions."""
+"""The leader lets a gateway finish its connections after a planned move.
+
+tests/sim/scripts has the pool's transitions.
+"""
 
 from dataclasses import replace
 

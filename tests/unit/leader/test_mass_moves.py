@@ -1,4 +1,7 @@
-"""Many pools move at once. These tests count evaluations and transactions; `tests.support.benchmarks.leader` measures time."""
+"""Many pools move at once. These tests count evaluations and transactions.
+
+`tests.support.benchmarks.leader` measures time.
+"""
 
 import asyncio
 from collections import Counter

@@ -14,17 +14,19 @@ import pytest
 
 from tests.conftest import REPOSITORY, TIERS, rank_of, sweep_namespaces, tier_of
 from tests.support.pinned import BUILT, FIRST_TIER, outside_time_limit, pinned
-from tests.support.runners.tiers import NOT_SYSTEM, SYSTEM
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.mark.quick
-def test_suite_runs_fast_test_directories_first_and_lab_tests_last() -> None:
-    order = sorted([*TIERS, "something-new"], key=rank_of)
-    assert order[:2] == ["style", "fsm"]
-    assert order[-3:] == ["contract", "kubernetes", "lab"]
-    assert order.index("dataplane") < order.index("something-new") < order.index("contract")
+def test_the_folders_of_tests_are_the_tiers_and_their_support() -> None:
+    assert {path.parent.name for path in REPOSITORY.glob("tests/*/__init__.py")} == {*TIERS, "support"}
+
+
+@pytest.mark.quick
+def test_suite_runs_unit_tests_first_and_journeys_last() -> None:
+    order = sorted(sorted(TIERS), key=rank_of)
+    assert (order[0], order[-2:]) == ("unit", ["contract", "e2e"])
 
 
 @pytest.mark.quick
@@ -53,8 +55,8 @@ def test_network_namespace_cleanup_removes_only_those_of_dead_test_runs() -> Non
 @pytest.fixture
 def suite(tmp_path: Path) -> Path:
     """A temporary test suite with this project's pytest hooks."""
-    (tmp_path / "tests").mkdir()
-    for name in ("conftest.py", "needs.py", "scheduler.py", "pinned.py", "speed.py", "tiers.py"):
+    (tmp_path / "tests/support/runners").mkdir(parents=True)
+    for name in ("conftest.py", "support/runners/scheduler.py", "support/pinned.py", "support/speed.py"):
         (tmp_path / "tests" / name).write_text((REPOSITORY / "tests" / name).read_text())
     return tmp_path
 
@@ -100,7 +102,7 @@ print("/bin/true")
 @pytest.mark.parametrize("call", ["pinned('etcd')", "programs.find(['etcd'], print)"])
 def test_pytest_timeout_pauses_while_a_pinned_tool_is_built(suite: Path, call: str) -> None:
     body = f"{call}; open('built', 'w').close(); time.sleep(60)"
-    output = run_with_maker(suite, SLOW_MAKER, "egress/test_x.py", body, "--timeout=3")
+    output = run_with_maker(suite, SLOW_MAKER, "e2e/test_x.py", body, "--timeout=3")
     assert (suite / "built").exists(), output
     assert "SystemExit: Timeout" in output
 
@@ -112,15 +114,13 @@ def test_failed_pinned_tool_build_fails_the_dependent_test_in_ci(
 ) -> None:
     monkeypatch.setenv("CI", ci)
     maker = "raise SystemExit('no compiler')"
-    output = run_with_maker(suite, maker, "lab/test_lab_new.py", "pinned('etcd')", "-m", "system")
+    output = run_with_maker(suite, maker, "e2e/test_new.py", "pinned('etcd')", "-m", "system")
     assert outcome in output
     assert "needs etcd: no compiler" in output
 
 
 def test_tests_in_make_test_cannot_trigger_a_build_or_another_download(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(
-        "tests.support.pinned.may_build", False
-    )  # as conftest.py does for a test without the marker `system`
+    monkeypatch.setattr("tests.support.pinned.may_build", False)  # as conftest.py does for a test of `make test`
     assert not BUILT & FIRST_TIER
     for name in ("lab-kernel", "helm", "a-new-component"):
         with pytest.raises(AssertionError, match=f"{name} takes a build or a download"):
@@ -130,45 +130,36 @@ def test_tests_in_make_test_cannot_trigger_a_build_or_another_download(monkeypat
 
 
 MIXED = """\
-import asyncio, os, pytest, subprocess
-from tests import pinned
-class Server:
-    def start(self): subprocess.run(["true"])
-class Etcd(Server): pass
-@pytest.fixture
-def etcd(): return Etcd()
-@pytest.fixture
-def client(etcd): pass
-@pytest.fixture
-def number(): return 1
-@pytest.fixture(scope="module")
-def hidden(): os.popen("true")
-def test_pure(number, tmp_path): pass
-def test_server(client): pass
-def test_download(): pinned.pinned("helm")
-@pytest.mark.parametrize("kind", [int, Etcd])
-def test_parameter(kind): pass
+import pytest
+def test_plain(): pass
+@pytest.mark.quick
+def test_quick(): pass
+@pytest.mark.slow
+def test_slow(): pass
 @pytest.mark.many
-def test_sweep(): pass
-def test_hidden_call(): os.popen("true")
-def test_hidden_fixture(hidden): pass
-async def test_hidden_coroutine(): await getattr(asyncio, "create_subprocess_exec")("true")
+def test_many(): pass
+@pytest.mark.slow
+@pytest.mark.chaos
+def test_chaos(): pass
 """
 
 
-def test_make_test_takes_the_pure_tests_of_a_system_folder_and_lets_them_start_nothing(suite: Path) -> None:
-    (suite / "tests/e2e/send_egress").mkdir()
-    (suite / "tests/egress/test_new.py").write_text(MIXED)
-    output = start(suite, "-rA", "-m", "not system and not chaos").communicate(timeout=100)[0]
-    outcomes = {name: outcome for outcome, name in re.findall(r"^([A-Z]+) \S+::test_(\S+)", output, re.MULTILINE)}
-    assert outcomes == {
-        "pure": "PASSED",
-        "parameter[int]": "PASSED",
-        "hidden_call": "FAILED",
-        "hidden_fixture": "ERROR",
-        "hidden_coroutine": "FAILED",
-    }, output
-    assert len(re.findall(r"^E .*give it the marker `system`", output, re.MULTILINE)) == 3
+@pytest.mark.parametrize(
+    ("folder", "selection", "names"),
+    [
+        ("unit", "not system and not chaos and not servers", {"plain", "quick"}),
+        ("contract", "not system and not chaos and not servers", set()),
+        ("contract", "not system and not chaos", {"plain", "quick"}),
+        ("contract", "system", {"slow", "many"}),
+        ("e2e", "not system and not chaos", {"quick"}),
+        ("e2e", "system", {"plain", "slow", "many"}),
+    ],
+)
+def test_a_tests_folder_and_markers_decide_its_target(suite: Path, folder: str, selection: str, names: set) -> None:
+    (suite / "tests" / folder).mkdir()
+    (suite / "tests" / folder / "test_new.py").write_text(MIXED)
+    output = start(suite, "-rA", "-m", selection).communicate(timeout=100)[0]
+    assert set(re.findall(r"^PASSED \S+::test_(\S+)", output, re.MULTILINE)) == names, output
 
 
 HANG = """\
@@ -189,7 +180,7 @@ def test_hang(netns):
 @pytest.mark.parametrize("options", [(), ("-n2",)], ids=["one by one", "side by side"])
 def test_sigterm_runs_fixture_teardown(suite: Path, options: tuple[str, ...]) -> None:
     """SIGTERM ends the run through the fixtures: the namespace that a test made is gone afterwards."""
-    folder = suite / "tests" / "lab"
+    folder = suite / "tests" / "contract"
     folder.mkdir()
     (folder / "test_hang.py").write_text(HANG)
     run = start(suite, *options)
@@ -254,27 +245,32 @@ def test_stamped(number):
 @pytest.mark.many
 def test_parallel_run_schedules_exclusive_tests_last_and_serially(suite: Path) -> None:
     """Other tests run in parallel. Exclusive ones follow on a single worker."""
-    for tier, name in (("lab", "one"), ("lab", "two"), ("leader", "three"), ("scripts", "four"), ("scripts", "five")):
-        (suite / "tests" / tier).mkdir(exist_ok=True)
-        (suite / "tests" / tier / f"test_{tier}_{name}.py").write_text(STAMPED.format(name=tier, seconds=0.3))
+    for file in ("e2e/test_one.py", "e2e/test_two.py", "sim/test_three.py", "unit/test_four.py", "unit/test_five.py"):
+        path = suite / "tests" / file
+        path.parent.mkdir(exist_ok=True)
+        marker = "pytestmark = pytest.mark.alone\n" if path.parent.name == "e2e" else ""
+        path.write_text(STAMPED.format(name=path.parent.name, seconds=0.3) + marker)
     run = start(suite, "-n3")
     output, _ = run.communicate(timeout=60)
     assert run.returncode == 0, output
     assert output.splitlines()[-1].strip("= ").startswith("20 passed in ")
-    assert max(output.index("- scripts (8)"), output.index("- leader (4)")) < output.index("- lab (8)")
+    assert max(output.index("- unit (8)"), output.index("- sim (4)")) < output.index("- e2e (8)")
     stamps = [line.split() for line in (suite / "stamps").read_text().splitlines()]
-    alone = sorted((float(began), float(ended)) for tier, _, began, ended in stamps if tier == "lab")
-    others = sorted((float(began), float(ended)) for tier, _, began, ended in stamps if tier != "lab")
-    assert len({worker for tier, worker, *_ in stamps if tier == "lab"}) == 1
+    alone = sorted((float(began), float(ended)) for tier, _, began, ended in stamps if tier == "e2e")
+    others = sorted((float(began), float(ended)) for tier, _, began, ended in stamps if tier != "e2e")
+    assert len({worker for tier, worker, *_ in stamps if tier == "e2e"}) == 1
     assert max(ended for _, ended in others) <= alone[0][0]
     assert any(following[0] < earlier[1] for earlier, following in pairwise(others)), "side by side"
     assert all(following[0] >= earlier[1] for earlier, following in pairwise(alone)), "one after the other"
 
 
-@pytest.mark.quick
-def test_every_entry_of_the_tier_lists_names_existing_tests() -> None:
-    for entry in (*SYSTEM, *NOT_SYSTEM):
-        path, _, name = entry.partition("::")
-        files = list(REPOSITORY.glob(f"{path}*"))
-        assert files, entry
-        assert not name or f"def {name}(" in files[0].read_text(), entry
+@pytest.mark.many
+def test_parallel_run_starts_early_tests_first_and_keeps_those_of_a_name_together(suite: Path) -> None:
+    (suite / "tests/unit").mkdir()
+    for name in ("a", "b", "early_c", "early_d"):
+        marker = "pytestmark = pytest.mark.early('server')\n" if "early" in name else ""
+        (suite / f"tests/unit/test_{name}.py").write_text(STAMPED.format(name=name, seconds=0.05) + marker)
+    assert "16 passed" in start(suite, "-n2").communicate(timeout=60)[0]
+    stamps = [line.split() for line in (suite / "stamps").read_text().splitlines()]
+    (worker,) = {worker for name, worker, *_ in stamps if "early" in name}
+    assert [name for name, each, *_ in stamps if each == worker][:8] == ["early_c"] * 4 + ["early_d"] * 4
