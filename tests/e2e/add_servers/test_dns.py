@@ -5,8 +5,8 @@ from contextlib import contextmanager
 
 import pytest
 
-from fsm.health.servers import GRACE_S
 from tests.support import speed
+from tests.support.internals import SERVER_GRACE_S
 from tests.support.name_server import SECRET, Knot
 from tests.support.sites.home_site import CLIENT, SERVER
 from tests.support.sites.several_servers import ADDRESSES, SECOND, THIRD, SeveralServers
@@ -71,7 +71,7 @@ def test_one_command_sets_up_every_server(site):
 def test_a_server_without_agent_and_bird_keeps_its_record(site):
     with nobody_is_removed(site):
         site.enter(SECOND, "systemctl stop bgplb-edge-agent bgplb-bird")
-        time.sleep(2 * GRACE_S)
+        time.sleep(2 * SERVER_GRACE_S)
         site.wait_served(SECOND)
         site.enter(SECOND, "systemctl start bgplb-bird bgplb-edge-agent")
 
@@ -79,10 +79,10 @@ def test_a_server_without_agent_and_bird_keeps_its_record(site):
 def test_an_outage_at_home_removes_nothing(site):
     with nobody_is_removed(site):
         site.router.run("nft", CUT)
-        time.sleep(GRACE_S + 2)
+        time.sleep(SERVER_GRACE_S + 2)
         site.router.run("nft", "delete table inet cut")
         site.wait_served(*ADDRESSES)
-        time.sleep(GRACE_S + 2)
+        time.sleep(SERVER_GRACE_S + 2)
 
 
 @pytest.mark.timed

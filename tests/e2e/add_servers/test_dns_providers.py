@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 import pytest
 import trustme
 
-from orchestrator.dns.providers import cloudflare
+from tests.support.internals import CLOUDFLARE_API
 from tests.support.name_server import NAME
 from tests.support.notify.cloudflare_api import TOKEN, CloudflareApi
 from tests.support.notify.receivers import inside
@@ -20,7 +20,7 @@ from tests.support.sites.several_servers import ADDRESSES, SECOND, SeveralServer
 
 pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.timeout(900)]
 
-API_HOST = urlsplit(cloudflare.API).hostname
+API_HOST = urlsplit(CLOUDFLARE_API).hostname
 
 
 @pytest.fixture(scope="module")

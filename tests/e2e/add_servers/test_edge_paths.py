@@ -16,9 +16,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.probes import ProbeRun, RouteWatch
 from bgplb_lab.standard import Family
 
-from orchestrator.edge.fallback import LEADER_WAIT_S
-from orchestrator.edge.journal import EdgeJournal
-from orchestrator.edge.state import EdgeState
+from tests.support.internals import LEADER_WAIT_S, saved_command
 from tests.support.lab.held_connections import SESSION_ADDRESSES, held_by
 from tests.support.lab.lifecycle import lab_options
 from tests.support.lab.pools import set_failover_mode
@@ -148,8 +146,7 @@ def routes(lab):
 
 
 def saved_commands(lab):
-    journals = (EdgeJournal(lab.disk_folder / edge / "lib" / "edge.json") for edge in (FIRST, SECOND))
-    return [journal.load(EdgeState("")).fence.pools[lab.topology.pool].command for journal in journals]
+    return [saved_command(lab.disk_folder / edge / "lib" / "edge.json", lab.topology.pool) for edge in (FIRST, SECOND)]
 
 
 def owners(lab):

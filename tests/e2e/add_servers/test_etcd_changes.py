@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support import releases
 from tests.support.daemons.box import need
 from tests.support.pinned import pinned

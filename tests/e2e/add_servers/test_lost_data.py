@@ -3,7 +3,7 @@
 import pytest
 import yaml
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import SERVER, SERVICE
 from tests.support.sites.several_servers import ADDRESSES, SECOND, THIRD, SeveralServers

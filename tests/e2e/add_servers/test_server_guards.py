@@ -5,9 +5,9 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
-from orchestrator.process.admin_client import query_admin
+from orchestrator.api import ExitCode
 from tests.support.host_step import HIDDEN
+from tests.support.internals import query_admin
 from tests.support.sites.home_site import GATEWAYS, SERVER, SERVICE, fetch_from, ip
 from tests.support.sites.several_servers import ADDRESSES, SECOND, SeveralServers
 

@@ -9,11 +9,10 @@ from contextlib import contextmanager
 
 import pytest
 
-from dataplane.host.namespace import in_namespace
-from fsm.server.core import UNPROVED_AFTER_S
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support import speed
 from tests.support.daemons.browser import browser
+from tests.support.internals import UNPROVED_AFTER_S, in_namespace
 from tests.support.name_server import NAME, Knot
 from tests.support.sites.home_site import CLIENT, GATEWAYS, SERVER
 from tests.support.sites.quick_start import get_page

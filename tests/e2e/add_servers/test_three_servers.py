@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import SERVER, SERVICE
 from tests.support.sites.quick_start import join_command

@@ -6,7 +6,7 @@ from contextlib import suppress
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import CLIENT, GATEWAYS, SERVER, SERVICE
 from tests.support.sites.quick_start import PRINTED_JOIN

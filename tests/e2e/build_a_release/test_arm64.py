@@ -15,10 +15,10 @@ from contextlib import closing
 import pytest
 from bgplb_lab.standard import DISTRIBUTION_SYSCTLS
 
-from orchestrator.version import RELEASE
 from tests.e2e.build_a_release.arm64_guest import PROGRAMS, Guest, unpack_debian
 from tests.support.daemons.box import need
 from tests.support.host_step import HIDDEN
+from tests.support.internals import RELEASE
 from tests.support.pinned import BUILD_TIMEOUT_S, outside_time_limit
 from tests.support.repository.sources import REPOSITORY
 from tests.support.sites import built

@@ -9,8 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.store.etcd.advisories import open_advisories
-from orchestrator.version import build_version
+from tests.support.internals import build_version, open_advisories
 from tests.support.repository.sources import REPOSITORY
 from tests.support.sites.built import build, packages
 

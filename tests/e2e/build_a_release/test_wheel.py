@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.resources import resource_directory
+from tests.support.internals import resource_directory
 from tests.support.pinned import BUILD_TIMEOUT_S, outside_time_limit
 from tests.support.repository.sources import REPOSITORY
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import SERVER, SERVICE, ip
 from tests.support.sites.quick_start import PRINTED_JOIN, QuickStart

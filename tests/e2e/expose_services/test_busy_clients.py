@@ -7,14 +7,12 @@ could not be sized. tests/contract/vm/conntrack_size.py tests the sizing.
 import json
 import subprocess
 import sys
-from contextlib import closing, contextmanager
+from contextlib import contextmanager
 
 import pytest
 
-from dataplane.conntrack import wire
-from dataplane.host import usage
-from dataplane.netlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from tests.support.host_step import HIDDEN
+from tests.support.internals import conntrack_usage, fill_conntrack
 from tests.support.sites.home_site import PUBLIC, SERVER, SERVICE, ip
 from tests.support.sites.quick_start import COMMANDS, QuickStart
 
@@ -49,22 +47,13 @@ for number in range({ATTEMPTS}):
 """
 
 
-def fill(host, count):
-    status = wire.CONFIRMED | wire.SEEN_REPLY | wire.ASSURED
-    with closing(NetlinkSocket(NETLINK_NETFILTER, f"/proc/{host.pid}/ns/net")) as sock:
-        for number in range(count):
-            source, target = (b"\x0a" + number.to_bytes(3), b"\1\1"), (bytes([192, 0, 2, 1]), b"\1\1")
-            flow = wire.Connection(wire.TCP, *source, *target, *target, *source, wire.ESTABLISHED, status, 900)
-            assert sock.batch([wire.create_request(flow)], wire.with_sequence) == [None]
-
-
 def read(site, command):
     return json.loads(site[SERVER].type(f"bgplb {command} -o json"))
 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    if not (table := usage.conntrack()) or not 2 * ATTEMPTS < table.limit <= 2**18:
+    if not (table := conntrack_usage()) or not 2 * ATTEMPTS < table.limit <= 2**18:
         pytest.skip("needs nf_conntrack_max from 32,768 to 262,144")
     with QuickStart(tmp_path_factory.mktemp("busy")) as site:
         site.install_packages()
@@ -98,7 +87,7 @@ def test_a_limit_applies_when_expose_returns_and_is_no_fault(site):
 
 
 def test_floods_leave_other_ports_and_ssh_alone_and_are_named(site):
-    fill(site[SERVER], usage.conntrack().limit - ROOM)
+    fill_conntrack(site[SERVER].pid, conntrack_usage().limit - ROOM)
     for port in (80, 81):  # short connections, then ones that stay open
         answers = []
         with flood(site, port) as process:

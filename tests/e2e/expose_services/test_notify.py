@@ -9,11 +9,9 @@ import pytest
 from bgplb_lab.control import wait_for
 from bgplb_lab.home import ROUTER, SERVICE_HOST
 
-from orchestrator.notify.changes import SETTLE_S
-from orchestrator.process.admin_client import AdminError, query_admin
-from orchestrator.status.verdict import verdict
 from tests.support import speed
 from tests.support.host_step import HIDDEN
+from tests.support.internals import NOTIFY_SETTLE_S, AdminError, query_admin, verdict
 from tests.support.lab.home import ECHO, home_lab
 from tests.support.notify.mail_server import SmtpReceiver
 from tests.support.notify.receivers import HttpReceiver, inside
@@ -53,7 +51,7 @@ def test_power_cut_service_stop_and_each_recovery_send_one_notification_each(run
     ):
         assert lab.expose("443/tcp", "--to", ECHO, HIDDEN).returncode == 0
         lab.wait_until_ok()
-        time.sleep(SETTLE_S + 2)
+        time.sleep(NOTIFY_SETTLE_S + 2)
         mail_url = f"mailto://127.0.0.1:{smtp.port}?from=vps@example.net&to=bad@example.net,good@example.net"
         for url in (f"{web.url}/slow", f"{web.url}/hook", mail_url):
             assert lab.bgplb("notify", "add", url).returncode == 0
@@ -81,7 +79,7 @@ def test_power_cut_service_stop_and_each_recovery_send_one_notification_each(run
             assert message_after("power on", lambda: lab.power_on(owner), "OK")["recovered_gateways"] == [owner]
             assert "ServiceDown" in message_after("service stopped", service("stop"), "OUTAGE")["reasons"][0]
             assert message_after("service started", service("start"), "OK")["recovered_pools"] == [POOL]
-        time.sleep(2 * SETTLE_S)
+        time.sleep(2 * NOTIFY_SETTLE_S)
         print(f"seconds from the verdict to the message: {delays}")
         assert len(web.at("/hook")) == len(smtp.to("good@example.net")) == 4
         speed.target("seconds until the slowest notification", max(delays.values()), WITHIN_S)

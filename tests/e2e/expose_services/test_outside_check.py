@@ -5,7 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import CLIENT, PUBLIC, SERVER, SERVICE
 from tests.support.sites.quick_start import QuickStart

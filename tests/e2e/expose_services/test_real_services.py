@@ -11,10 +11,10 @@ import pytest
 from bgplb_lab.addresses import CLIENT
 from bgplb_lab.home import PUBLIC, SERVICE_HOST
 
-from orchestrator.status.verdict import verdict
 from tests.e2e.expose_services.exposing_lab import SERVER, ask
 from tests.support import speed
 from tests.support.host_step import HIDDEN
+from tests.support.internals import verdict
 from tests.support.lab.home import SERVICE, home_lab
 from tests.support.lab.real_services import GATEWAYS, start_mariadb, start_nginx, start_sshd
 from tests.support.lab.routed_hosts import expose

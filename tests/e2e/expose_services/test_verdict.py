@@ -9,7 +9,7 @@ from bgplb_lab.addresses import SITES
 from bgplb_lab.demo import EDGE
 from bgplb_lab.topology import Service
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.e2e.expose_services.exposing_lab import SERVER
 from tests.e2e.expose_services.standing_lab import agent_of, lab, standing_lab, stop_agent
 from tests.support.host_step import HIDDEN

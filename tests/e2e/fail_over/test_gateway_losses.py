@@ -14,7 +14,7 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import Prober, RouteWatch
 
-from birdctl.render import SIGNAL_TABLE
+from tests.support.internals import SIGNAL_TABLE
 from tests.support.lab.under_fault import (
     DETECTION_MS,
     LONG_S,

@@ -7,8 +7,8 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
-from orchestrator.pki.authority import Authority
+from orchestrator.api import ExitCode
+from tests.support.internals import Authority
 from tests.support.sites.home_site import GATEWAYS, SERVER, download
 from tests.support.sites.quick_start import COMMANDS, QuickStart
 

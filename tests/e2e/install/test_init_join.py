@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.daemons.box import REPOSITORY
 from tests.support.pinned import bundled_etcd
 from tests.support.sites.joining_hosts import NAME, PUBLIC, Host, hosts, join_line

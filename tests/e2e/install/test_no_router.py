@@ -5,9 +5,8 @@ from contextlib import closing
 
 import pytest
 
-from orchestrator.config.pod import NodeFiles
-from orchestrator.daemons import pod_isolation
 from tests.support.host_step import HIDDEN
+from tests.support.internals import POD_ROUTES, POD_UNIT, compute_pod_files
 from tests.support.lab.container_guide import NESTED
 from tests.support.sites.home_site import CLIENT, SERVER, SERVICE, download, fetch_from, ip
 from tests.support.sites.quick_start import QuickStart
@@ -91,19 +90,14 @@ def test_a_docker_that_comes_later_works_and_opens_nothing(site):
 
 
 def test_the_guard_and_a_compute_pods_unit_hold_after_a_boot(site, tmp_path):
-    node = NodeFiles(tmp_path)
-    for folder in (node.state, tmp_path / "etc/systemd/system"):
-        folder.mkdir(parents=True)
-    pod_isolation.install_unit(node)
-    pod_isolation.save_tables(node, [1001])
-    for name in (f"etc/systemd/system/{pod_isolation.UNIT}", f"var/lib/bgplb/{pod_isolation.ROUTES}"):
-        site[GATEWAY].write(f"/{name}", (tmp_path / name).read_text())
-    site.enter(GATEWAY, f"chmod 600 /var/lib/bgplb/{pod_isolation.ROUTES}; systemctl enable {pod_isolation.UNIT}")
+    for name, text in compute_pod_files(tmp_path, [1001]).items():
+        site[GATEWAY].write(name, text)
+    site.enter(GATEWAY, f"chmod 600 /var/lib/bgplb/{POD_ROUTES}; systemctl enable {POD_UNIT}")
     site.power_off(GATEWAY)
     site.power_on(GATEWAY)
     site.wait(lambda: "bgplb_routing" in site[GATEWAY].run("nft", "list", "tables"), "the guard")
     assert_docker_works(site, site.add_neighbour(GATEWAY, 52))
-    routes = site.enter(GATEWAY, f"journalctl -u {pod_isolation.UNIT}; ip route show table all; iptables -S FORWARD")
+    routes = site.enter(GATEWAY, f"journalctl -u {POD_UNIT}; ip route show table all; iptables -S FORWARD")
     assert routes.count("unreachable default") >= 2 and "table 1001" in routes
 
 

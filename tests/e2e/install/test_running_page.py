@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.lab import flows
 from tests.support.repository.pages import read_page
 from tests.support.sites.installation import ARRIVED, EDGE, GATEWAYS, ORCHESTRATORS, Installation

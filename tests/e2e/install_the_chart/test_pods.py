@@ -13,9 +13,8 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.pods import chart, events
 from bgplb_lab.topology import ProxyMode, Role
 
-from dataplane.nft.program import removal
-from fsm.health.cluster import NO_KUBE_PROXY
 from tests.support import speed
+from tests.support.internals import NO_KUBE_PROXY, table_removal
 from tests.support.lab.rented_server import FOOTPRINT, SITE, RentedServerLab
 from tests.support.pinned import pinned
 
@@ -46,7 +45,7 @@ def gateways_with(lab: RentedServerLab, nft: str) -> Iterator[None]:
     def restart_proxy(node: str) -> None:
         if lab.topology.proxy_mode is ProxyMode.NFTABLES:
             lab.command(node, {"cmd": "kill", "name": cluster.PROXY, "hold": True})
-            lab.run_on(node, newer, removal("ip kube-proxy") + removal("ip6 kube-proxy"))
+            lab.run_on(node, newer, table_removal("ip kube-proxy") + table_removal("ip6 kube-proxy"))
             lab.command(node, {"cmd": "start", "name": cluster.PROXY})
 
     newer = f"{pinned('nft13')}/nft"
@@ -58,7 +57,7 @@ def gateways_with(lab: RentedServerLab, nft: str) -> Iterator[None]:
         yield
     finally:
         for node in lab.topology.gateways:
-            lab.run_on(node, newer, removal("inet other"))
+            lab.run_on(node, newer, table_removal("inet other"))
             lab.run_on(node, "umount", "--lazy", "/usr/local/sbin")
             restart_proxy(node)
     lab.wait_ok()
@@ -218,7 +217,7 @@ def test_the_image_and_kube_proxy_work_on_nodes_with_either_nft(lab: RentedServe
     name = (f"--namespace={cluster.NAMESPACE}", f"service/{nft}")
     with gateways_with(lab, nft):
         for node in lab.topology.gateways:
-            lab.run_on(node, "nft", removal("inet bgplb") + removal("inet bgplb_traffic"))
+            lab.run_on(node, "nft", table_removal("inet bgplb") + table_removal("inet bgplb_traffic"))
         kubectl.kubectl(lab, "expose", name[0], f"deployment/{chart.ECHO}", f"--name={nft}", "--port=80")
         address = kubectl.get(lab, *name)["spec"]["clusterIP"]
         lab.server.wait(programmed, "bgplb's tables and the new Service's rules", events.SETTLE_TIMEOUT_S)

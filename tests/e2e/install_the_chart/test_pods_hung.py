@@ -10,7 +10,7 @@ from bgplb_lab import kubectl
 from bgplb_lab.pods import events
 from bgplb_lab.topology import ProxyMode
 
-from dataplane.watchdog import procfs
+from tests.support.internals import procfs
 from tests.support.lab.rented_server import RentedServerLab
 
 pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(900)]

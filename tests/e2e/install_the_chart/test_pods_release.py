@@ -19,7 +19,7 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.pods import chart, events, images, nodes
 from bgplb_lab.topology import ProxyMode
 
-from orchestrator.version import RELEASE
+from tests.support.internals import RELEASE
 from tests.support.lab.prometheus import Prometheus
 from tests.support.lab.rented_server import SITE, RentedServerLab
 from tests.support.repository.pages import install_steps, read_page

@@ -14,9 +14,9 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
 
-from dataplane.sync.fence import HUNG_AFTER_S, LIFETIME_S
 from tests.e2e.keep_connections import placements
 from tests.e2e.keep_connections.placements import OVERLAY, PLACEMENTS, ROUTED
+from tests.support.internals import SYNC_HUNG_AFTER_S, SYNC_LIFETIME_S
 from tests.support.lab import flows
 from tests.support.lab.held_connections import (
     AFTER_MS,
@@ -132,7 +132,7 @@ def test_hung_owner_loses_its_session_addresses_when_the_pool_moves(session_lab:
     with flows.opened(session_lab.pid("client"), 5, PLACEMENTS, SERVICES) as survivors:
         watches = {name: RouteWatch(session_lab, name, (LOCAL_TABLE,)) for name in pair}
         frozen_ns = faults.inject(session_lab, "agent-freeze", owner)
-        time.sleep(HUNG_AFTER_S)
+        time.sleep(SYNC_HUNG_AFTER_S)
         demo.move_pool(session_lab, standby, "a test")
         held_by(session_lab, standby)
         session_lab.run_on("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
@@ -180,7 +180,7 @@ def test_connections_survive_agent_restarts_and_failover_without_etcd_behind_sta
             session_lab.run_on(host, "nft", stateful)
             faults.inject(session_lab, "agent-kill", host)
             faults.heal(session_lab, "agent-kill", host)
-        time.sleep(LIFETIME_S + 2)
+        time.sleep(SYNC_LIFETIME_S + 2)
         assert held(session_lab, owner) == SESSION_ADDRESSES
         faults.inject(session_lab, "power-cut", owner)
         assert min_survivors("power cut after restarts", survivors()) == 10
@@ -192,7 +192,7 @@ def test_connections_outlast_a_slow_restart_of_the_agent(session_lab: Lab, pair:
     with flows.opened(session_lab.pid("client"), 5, PLACEMENTS, SERVICES) as survivors:
         stop_control_plane(session_lab)
         faults.inject(session_lab, "agent-kill", pair[0])
-        time.sleep(LIFETIME_S + 2)
+        time.sleep(SYNC_LIFETIME_S + 2)
         session_lab.run_on("worker-1", "ip", "neighbour", "flush", "dev", "lan0")
         assert held(session_lab, pair[0]) == SESSION_ADDRESSES
         assert min_survivors("agent away", survivors()) == 10

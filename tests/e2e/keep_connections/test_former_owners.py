@@ -14,8 +14,8 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.home import ADDRESSES, PUBLIC
 from bgplb_lab.topology import Service
 
-from dataplane.host.namespace import in_namespace
 from tests.support.host_step import HIDDEN
+from tests.support.internals import in_namespace
 from tests.support.lab.home import SERVICE, home_lab
 from tests.support.waiting import until, until_equal
 

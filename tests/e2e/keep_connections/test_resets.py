@@ -11,7 +11,7 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.home import PUBLIC, SERVICE_HOST
 
-from dataplane.host.namespace import in_namespace
+from tests.support.internals import in_namespace
 from tests.support.lab.home import SERVICE, home_lab
 
 pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab]

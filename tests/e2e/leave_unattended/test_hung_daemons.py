@@ -9,9 +9,7 @@ from functools import partial
 
 import pytest
 
-from orchestrator.site.description import JOIN_PORT
-from orchestrator.site.join.access import KEYS
-from orchestrator.site.join.protocol import CA_PATH
+from tests.support.internals import CA_PATH, JOIN_PORT, Keys
 from tests.support.notify.receivers import HttpReceiver, inside
 from tests.support.sites.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER
 from tests.support.sites.several_servers import SECOND, SeveralServers
@@ -168,7 +166,7 @@ def test_a_frozen_firewall_service_restores_its_rules_again(site):
 
 def test_a_frozen_orchestrator_leads_again(site):
     def leads():
-        held = site.etcdctl(SERVER, f"get {KEYS.leader}").get("kvs")
+        held = site.etcdctl(SERVER, f"get {Keys().leader}").get("kvs")
         return held and (site.status()["leader"] or {}).get("name") == SERVER
 
     owner, start_other = site.owner(), partial(site[SECOND].type, "systemctl start bgplb-orchestrator")

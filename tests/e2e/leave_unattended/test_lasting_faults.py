@@ -4,7 +4,7 @@ import time
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.host_step import HIDDEN
 from tests.support.releases import PREVIOUS
 from tests.support.sites.home_site import GATEWAYS, SERVER, ip

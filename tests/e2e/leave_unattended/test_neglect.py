@@ -7,9 +7,8 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
-from dataplane.host.namespace import in_namespace
-from orchestrator.tasks.idle import IDLE_REREAD_S
 from tests.support.host_step import HIDDEN
+from tests.support.internals import IDLE_REREAD_S, in_namespace
 from tests.support.sites.home_site import CLIENT, PUBLIC, SERVER, SERVICE
 from tests.support.sites.several_servers import SeveralServers
 

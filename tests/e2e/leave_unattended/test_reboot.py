@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.notify.receivers import HttpReceiver, inside
 from tests.support.sites.home_site import GATEWAYS, PUBLIC, SERVER, first_hop
 from tests.support.sites.quick_start import PRINTED_JOIN, QuickStart, get_page

@@ -18,7 +18,7 @@ from bgplb_lab.faults import catalog as faults
 from bgplb_lab.lab import Lab
 from bgplb_lab.probes import RouteWatch
 
-from orchestrator.gateway.self_fencing import MARGIN_S
+from tests.support.internals import FENCE_MARGIN_S
 from tests.support.lab.under_fault import DETECTION_MS, OTHER, moved, run_fault, states_entered
 from tests.support.pinned import unavailable
 
@@ -65,7 +65,7 @@ def withdrawing_lab(whole_lab: Lab) -> Lab:
 @pytest.fixture
 def healthy(withdrawing_lab: Lab) -> Iterator[dict[str, Any]]:
     def renewed() -> bool | None:
-        return (address_lifetime_s(withdrawing_lab, OWNER) or 0) >= TTL_MS // 1000 - MARGIN_S - 1 or None
+        return (address_lifetime_s(withdrawing_lab, OWNER) or 0) >= TTL_MS // 1000 - FENCE_MARGIN_S - 1 or None
 
     pool = settle_at_owner(withdrawing_lab, "a test begins")
     # Healing may have just restarted the agent, and one lifetime of its address does not cover two restarts.

@@ -9,11 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
-from orchestrator.site.backup.archive import unpack
-from orchestrator.site.recovery import sealed
-from orchestrator.site.recovery.keys import RecoveryKey
+from orchestrator.api import ExitCode
 from tests.e2e.restore.replaceable_site import SECOND, ReplaceableSite
+from tests.support.internals import content_of_sealed_backup, new_recovery_key
 from tests.support.repository.pages import read_page
 from tests.support.sites.home_site import GATEWAYS, PUBLIC, SERVER, SERVICE
 
@@ -35,8 +33,7 @@ class RecoverableSite(ReplaceableSite):
 
     def has_saved(self, gateway: str, *texts: str) -> bool:
         with suppress(IndexError, FileNotFoundError):
-            backup = unpack(sealed.unseal(self.copies(gateway)[0], RecoveryKey.parse(self.key)))
-            content = b"".join([*backup.etcd.keys.values(), *(each.data or b"" for each in backup.files.values())])
+            content = content_of_sealed_backup(self.copies(gateway)[0], self.key)
             return all(text.encode() in content for text in texts)
         return False
 
@@ -82,7 +79,7 @@ def test_a_server_that_nobody_has_backed_up_is_restored_from_its_gateways(site: 
     assert not [each for each in site.status().get("warnings", ()) if each["kind"] == "backup"]
     agents = site.agents()
     site.replace_server(PUBLIC)
-    traces, other = site.traces(), RecoveryKey.generate().text()
+    traces, other = site.traces(), new_recovery_key()
     assert "needs another recovery key" in site.enter(SERVER, f"echo {other} | {RESTORE}", ExitCode.BAD_INPUT)
     assert site.traces() == traces
     began = time.monotonic()

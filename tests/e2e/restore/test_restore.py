@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.e2e.restore.replaceable_site import FILE, NAME, SECOND, THIRD, ReplaceableSite
 from tests.support.host_step import HIDDEN
 from tests.support.sites.home_site import GATEWAYS, PUBLIC, SERVER

@@ -15,7 +15,7 @@ from bgplb_lab import addresses, control, standard
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Service
 
-from dataplane.host.namespace import in_namespace
+from tests.support.internals import in_namespace
 from tests.support.lab.lifecycle import lab_options, need_machine, running_lab
 
 CLIENTS = {4: ip_network("198.19.0.0/16"), 6: ip_network("2001:db8:cc::/64")}

@@ -12,9 +12,9 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import ProxyMode
 
-from dataplane.host.namespace import in_namespace
 from tests.e2e.route_prefixes import routing_daemons
 from tests.e2e.route_prefixes.routing_daemons import ANNOUNCED, LARGE, WAYS, announcing, transit_routes, transit_updates
+from tests.support.internals import in_namespace
 from tests.support.lab.lifecycle import lab_options, running_lab
 from tests.support.lab.local_clients import calico_check, namespace_of, pods_on_gateways, unserved
 from tests.support.lab.status import wait_status, wait_verdict

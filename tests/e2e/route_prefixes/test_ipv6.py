@@ -12,8 +12,8 @@ from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab
 from bgplb_lab.standard import Family
 
-from birdctl.render import SIGNAL_TABLE
 from tests.support import speed
+from tests.support.internals import SIGNAL_TABLE
 from tests.support.lab.pools import IPV6, without_ipv6, write_pool_manifest
 from tests.support.lab.under_fault import OTHER, QUIET_PROBES, quiet_prober, states_entered
 

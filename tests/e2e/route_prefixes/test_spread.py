@@ -13,7 +13,6 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.probes import Prober, RouteWatch
 
-from dataplane.host.namespace import in_namespace
 from tests.e2e.route_prefixes.crowd import (
     CLIENTS,
     DOWNLOAD_BYTES,
@@ -28,6 +27,7 @@ from tests.e2e.route_prefixes.crowd import (
     wait_ok,
 )
 from tests.support import speed
+from tests.support.internals import in_namespace
 from tests.support.lab.versions import other_version, replace_daemon
 from tests.support.waiting import until
 

@@ -16,10 +16,9 @@ from bgplb_lab.guest import echo
 from bgplb_lab.pods import images
 from cryptography.x509 import load_pem_x509_certificate
 
-from orchestrator.client.errors import ExitCode
-from orchestrator.pki.authority import Authority
-from orchestrator.version import RELEASE
+from orchestrator.api import ExitCode
 from tests.support.host_step import HIDDEN
+from tests.support.internals import RELEASE, Authority
 from tests.support.kernel.docker_gateway import DOCKER
 from tests.support.lab.container_guide import AT_BOOT, CHECK, LOAD, REMOVE, RUN, UP, USE_PODMAN
 from tests.support.pinned import outside_time_limit

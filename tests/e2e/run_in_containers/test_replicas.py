@@ -15,10 +15,10 @@ from testcontainers.core.config import testcontainers_config
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
-from orchestrator.version import RELEASE
 from tests.e2e.run_in_containers.archive import Archive
 from tests.e2e.run_in_containers.engine import running
 from tests.support.daemons.box import need
+from tests.support.internals import RELEASE
 
 pytestmark = [pytest.mark.containers, pytest.mark.root, pytest.mark.timeout(600)]
 IMAGE = f"bgplb:{RELEASE}"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.host_step import HIDDEN
 from tests.support.sites.joining_hosts import ADDRESSES, NAME, PUBLIC, Host, hosts, join_line
 

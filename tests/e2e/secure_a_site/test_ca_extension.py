@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.e2e.secure_a_site.aging import AgingServers
+from tests.support.sites.aging import AgingServers
 from tests.support.sites.home_site import GATEWAYS, SERVER
 from tests.support.sites.several_servers import SECOND, THIRD
 

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
-from orchestrator.process.renewal_state import LASTING_S, RenewalState
-from tests.e2e.secure_a_site.aging import AgingServers
+from orchestrator.api import ExitCode
+from tests.support.internals import make_renewal_failure_lasting, renewal_error
 from tests.support.repository.pages import read_page
+from tests.support.sites.aging import AgingServers
 from tests.support.sites.dns_hook import HOOK, HOOK_SCRIPT
 from tests.support.sites.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER
 from tests.support.sites.quick_start import join_command
@@ -42,11 +42,9 @@ def test_a_closed_join_port_is_named_before_and_after_the_certificates_expire(si
     assert "renewed automatically" in site.enter(SERVER, "bgplb status")
     site.internet.run("nft", CLOSE_PORT)
     site.enter(FIRST, "systemctl restart --no-block bgplb-renew")
-    site.wait(lambda: RenewalState.read(site.etc(FIRST)).error, "the failure")
+    site.wait(lambda: renewal_error(site.etc(FIRST)), "the failure")
     assert "TCP port 7443" in shown(site, FIRST, "bgplb doctor")
-    state = RenewalState.read(site.etc(FIRST))
-    state.failing_s = LASTING_S
-    state.save(site.etc(FIRST))
+    make_renewal_failure_lasting(site.etc(FIRST))
     site.age(GATEWAYS, -1)
 
     def is_reported():

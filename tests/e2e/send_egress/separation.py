@@ -10,8 +10,8 @@ from bgplb_lab import addresses, configs, observe
 from bgplb_lab.egress import tenants
 from bgplb_lab.faults import catalog as faults
 
-from dataplane.probe.icmp import EchoSocket
 from tests.e2e.send_egress.tenant_site import FOUR, GATEWAYS, ONE, PUBLIC, SERVERS, THREE, TWO, exchange, play, resource
+from tests.support.internals import EchoSocket
 from tests.support.waiting import seconds_until
 
 OTHER = ["192.0.2.201", "2001:db8:2:ff::2"]

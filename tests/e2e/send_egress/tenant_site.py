@@ -18,8 +18,7 @@ from bgplb_lab.errors import LabError
 from bgplb_lab.lab import Lab
 from bgplb_lab.topology import Profile
 
-from dataplane.host.namespace import in_namespace
-from orchestrator.status.verdict import verdict
+from tests.support.internals import in_namespace, verdict
 from tests.support.waiting import seconds_until
 
 SERVERS = tenants.SERVER, tenants.SERVER_IPV6

@@ -10,7 +10,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.pods import autodetection, events
 from bgplb_lab.topology import Cni
 
-from fsm.health.platform_settings import CALICO_NODE_ADDRESS, CILIUM_MTU
+from tests.support.internals import CALICO_NODE_ADDRESS, CILIUM_MTU
 from tests.support.lab.lifecycle import lab_options, need_machine, or_skip, running_lab
 from tests.support.waiting import until
 

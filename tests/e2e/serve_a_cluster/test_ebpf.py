@@ -11,9 +11,9 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.pods import chart, ebpf, events
 from bgplb_lab.topology import Cni
 
-from fsm.health.platform_settings import CALICO_TUNNELS, CILIUM_DSR, CILIUM_TUNNELS
 from tests.e2e.serve_a_cluster.ebpf_lab import lab, wait_not_ok
 from tests.support import speed
+from tests.support.internals import CALICO_TUNNELS, CILIUM_DSR, CILIUM_TUNNELS
 from tests.support.lab.status import wait_status
 
 __all__ = ["lab"]

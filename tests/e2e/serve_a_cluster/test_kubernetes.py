@@ -18,9 +18,8 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.pods import events
 from bgplb_lab.probes import RouteWatch
 
-from dataplane.host.namespace import in_namespace
-from fsm.health.cluster import NO_KUBE_PROXY
 from tests.support import speed
+from tests.support.internals import NO_KUBE_PROXY, in_namespace
 from tests.support.lab.leak_scanner import COMMAND
 from tests.support.lab.lifecycle import lab_options
 from tests.support.lab.status import read_status, wait_status

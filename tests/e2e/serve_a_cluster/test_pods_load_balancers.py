@@ -19,7 +19,7 @@ from bgplb_lab import addresses, cluster, control, kubectl
 from bgplb_lab.pods import chart, events
 from bgplb_lab.topology import ProxyMode
 
-from orchestrator.kube.metallb.classes import RECOMMENDED_CLASS
+from tests.support.internals import RECOMMENDED_CLASS
 from tests.support.lab.lifecycle import need_machine, or_skip, running_lab
 from tests.support.lab.rented_server import RentedServerLab
 

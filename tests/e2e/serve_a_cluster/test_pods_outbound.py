@@ -18,7 +18,7 @@ from bgplb_lab.lab import Lab
 from bgplb_lab.pods import chart, events
 from bgplb_lab.topology import Port
 
-from dataplane.host.namespace import in_namespace
+from tests.support.internals import in_namespace
 from tests.support.lab.lifecycle import lab_options, need_machine, or_skip, running_lab
 from tests.support.waiting import until
 

@@ -7,8 +7,8 @@ import yaml
 from bgplb_lab.demo import EDGE
 from bgplb_lab.home import PUBLIC
 
-from fsm.records.forwarding import MAX_ALLOWED
 from tests.support.host_step import HIDDEN
+from tests.support.internals import MAX_ALLOWED
 from tests.support.lab.home import ASK, ECHO, home_lab
 from tests.support.lab.versions import other_version, replace_daemon
 from tests.support.waiting import until

@@ -6,10 +6,9 @@ from contextlib import suppress
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
-from orchestrator.expose.host_program import file_name
-from orchestrator.expose.host_script import undo_line
+from orchestrator.api import ExitCode
 from tests.support.host_step import HIDDEN, printed_steps
+from tests.support.internals import host_step_name, undo_line
 from tests.support.notify.receivers import inside
 from tests.support.sites.home_site import CLIENT, GATEWAYS, PUBLIC, SERVER, SERVICE
 from tests.support.sites.quick_start import QuickStart
@@ -116,7 +115,7 @@ def test_one_step_serves_all_ports_through_a_power_cut_and_can_be_undone(tmp_pat
         print("200 of 200 connections to each service have survived the power cut", flush=True)
 
         site.power_off("nas")
-        site.power_on("nas", before_network=f"{file_name(HOST)}.service")
+        site.power_on("nas", before_network=f"{host_step_name(HOST)}.service")
         site.echo(nas, 81)
         site.wait(lambda: site.seen_as(81) == CLIENT, "a learnt port after a reboot")
         site[SERVER].ask("bgplb", "expose", "remove", "80/tcp", "--wait", "0")

@@ -19,10 +19,9 @@ from bgplb_lab.faults import catalog
 from bgplb_lab.home import PUBLIC, SERVICE_HOST
 from bgplb_lab.topology import Service
 
-from orchestrator.resources import resource_directory
-from orchestrator.store.schema.keys import Keys
 from tests.support import speed
 from tests.support.host_step import HIDDEN
+from tests.support.internals import Keys, resource_directory
 from tests.support.lab.home import ECHO, SERVICE, home_lab
 from tests.support.lab.routed_hosts import PORT, Connections, expose, install_routes, seen_as, with_ipv6
 from tests.support.repository.pages import read_page

@@ -13,8 +13,8 @@ from bgplb_lab.faults import catalog
 from bgplb_lab.home import PUBLIC, ROUTER, SERVICE_HOST
 from bgplb_lab.topology import Service
 
-from orchestrator.store.schema.keys import Keys
 from tests.support.host_step import HIDDEN
+from tests.support.internals import Keys
 from tests.support.lab.home import SERVICE
 from tests.support.lab.routed_hosts import enable_gateway_ufw, expose, install_routes, ufw_lab
 from tests.support.lab.status import read_status, wait_verdict

@@ -13,8 +13,8 @@ from bgplb_lab.faults import catalog
 from bgplb_lab.home import PUBLIC, ROUTER, ROUTER_ADDRESS, SERVICE_HOST
 from bgplb_lab.topology import Service
 
-from orchestrator.expose.host_script import undo_line
 from tests.support.host_step import printed_steps
+from tests.support.internals import undo_line
 from tests.support.lab.home import SERVICE
 from tests.support.lab.real_services import start_nginx, start_sshd
 from tests.support.lab.routed_hosts import (

@@ -9,7 +9,7 @@ from threading import Event
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.host_step import HIDDEN, printed_steps
 from tests.support.notify.receivers import inside
 from tests.support.sites.home_site import CLIENT, PUBLIC, SERVER, SERVICE, download

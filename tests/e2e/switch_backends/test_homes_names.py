@@ -6,9 +6,9 @@ import time
 
 import pytest
 
-from dataplane.host.namespace import in_namespace
 from tests.support import speed
 from tests.support.host_step import HIDDEN
+from tests.support.internals import in_namespace
 from tests.support.sites.home_site import GATEWAYS, PUBLIC, SERVER, ip
 from tests.support.sites.quick_start import COMMANDS, QuickStart
 

@@ -21,7 +21,7 @@ from bgplb_lab.probes import Prober, RouteWatch
 from bgplb_lab.standard import FORWARDING_SYSCTLS
 from bgplb_lab.topology import FABRIC, LOCAL_PROGRAMS, MANAGEMENT, Host, Port, Role, Service, Topology
 
-from birdctl.render import SIGNAL_TABLE
+from tests.support.internals import SIGNAL_TABLE
 from tests.support.lab.lifecycle import need_prerequisites
 
 pytestmark = pytest.mark.alone

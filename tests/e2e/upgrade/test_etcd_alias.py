@@ -2,8 +2,8 @@
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
-from orchestrator.site.backup.inventory import handling_of
+from orchestrator.api import ExitCode
+from tests.support.internals import handling_of
 from tests.support.releases import PREVIOUS
 from tests.support.repository.pages import read_page
 from tests.support.sites.dns_hook import HOOK, HOOK_SCRIPT

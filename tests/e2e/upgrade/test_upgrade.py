@@ -2,8 +2,8 @@
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
-from orchestrator.version import build_version
+from orchestrator.api import ExitCode
+from tests.support.internals import build_version
 from tests.support.releases import PREVIOUS
 from tests.support.sites.home_site import CLIENT, GATEWAYS, SERVER, SERVICE
 from tests.support.sites.upgrading import UpgradedSite, downgrade, released_packages

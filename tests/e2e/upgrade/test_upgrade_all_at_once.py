@@ -5,7 +5,7 @@ import json
 import pytest
 import yaml
 
-from orchestrator.version import build_version
+from tests.support.internals import build_version
 from tests.support.sites.built import packages
 from tests.support.sites.home_site import GATEWAYS, SERVER, SERVICE
 from tests.support.sites.quick_start import COMMANDS, QuickStart

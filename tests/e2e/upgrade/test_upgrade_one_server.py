@@ -2,7 +2,7 @@
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.sites.built import rebuild
 from tests.support.sites.home_site import GATEWAYS, PUBLIC, SERVER
 from tests.support.sites.upgrading import (

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from orchestrator.client.errors import ExitCode
+from orchestrator.api import ExitCode
 from tests.support.pinned import pinned
 from tests.support.sites.home_site import SERVER
 from tests.support.sites.several_servers import SECOND, THIRD

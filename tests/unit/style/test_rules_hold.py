@@ -1,10 +1,12 @@
 """Every file in the repository follows the style rules."""
 
+import ast
 import re
 from collections.abc import Callable
 
 import pytest
 
+from tests.support import internals
 from tests.support.releases import RELEASES
 from tests.support.repository import banned, shape
 from tests.support.repository.sources import LAB, PRODUCT, REPOSITORY, Finding, Source, report, sources, tracked_files
@@ -34,10 +36,26 @@ def test_only_the_migrations_name_a_release() -> None:
 
 
 def test_no_test_file_is_imported() -> None:
-    """What several test files share belongs in a module beside them."""
+    """What several test files share belongs in a module beside them, or in tests/support."""
     imports_test = re.compile(r"\b(from|import) tests\.[\w.]*\btest_|\bfrom tests[\w.]* import [\w, ]*\btest_")
     files = list((REPOSITORY / "tests").rglob("*.py"))
     assert files and [str(path) for path in files if imports_test.search(path.read_text())] == []
+
+
+def test_journeys_import_no_internals() -> None:
+    """tests/support/internals.py has what they need beyond the documented API."""
+    found = []
+    for source in sources("tests/e2e"):
+        modules = [node.module for node in source.nodes if isinstance(node, ast.ImportFrom)]
+        modules += [name.name for node in source.nodes if isinstance(node, ast.Import) for name in node.names]
+        found += [(source.path, module) for module in modules if module.partition(".")[0] in PRODUCT]
+    assert [(path, module) for path, module in found if module != "orchestrator.api"] == []
+
+
+def test_the_internals_that_journeys_use_exist() -> None:
+    """They are imported lazily, so only a slow test would notice a renamed one."""
+    for name in list(vars(internals)):
+        assert hasattr(internals, name)
 
 
 def test_tracked_files_contain_no_forbidden_words() -> None:

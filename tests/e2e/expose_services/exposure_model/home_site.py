@@ -11,7 +11,6 @@ import time
 from contextlib import closing, contextmanager
 from dataclasses import replace
 from functools import partial
-from pathlib import Path
 
 import yaml
 from bgplb_lab import configs, control
@@ -36,6 +35,7 @@ from tests.e2e.expose_services.exposure_model.model import (
 from tests.e2e.expose_services.exposure_model.traffic import Traffic
 from tests.e2e.expose_services.missing_modules import set_missing
 from tests.support.lab.home import home_lab
+from tests.support.repository.sources import REPOSITORY
 
 WORKERS = {f"worker-{index + 1}": {4: HOSTS[4][index % 2], 6: HOSTS[6][index % 2]} for index in range(4)}
 LAN = GATEWAYS | WORKERS
@@ -306,7 +306,7 @@ class ExposedSite:
 @contextmanager
 def running_site(lab_id, houses=1):
     with home_lab(lab_id, partial(_extended, houses=houses), gateways=1 + houses) as lab, closing(Traffic()) as traffic:
-        program = (sys.executable, "-P", str(Path(__file__).with_name("command_server.py")))
+        program = (sys.executable, "-P", str(REPOSITORY / "tests/support/lab/command_server.py"))
         argv = control.nsenter(lab.pid(EDGE), program, all_namespaces=True)
         with subprocess.Popen(argv, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as commands:
             site = ExposedSite(lab, traffic, commands, houses)

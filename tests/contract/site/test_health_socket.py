@@ -12,7 +12,7 @@ from tests.support.etcd.cluster import free_ports
 from tests.support.pinned import bundled_etcd
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(300)]
 
 
 @pytest.mark.parametrize("way", ["flag", "variable", "file", "unusable socket"])
