@@ -13,6 +13,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import uuid
 from collections import Counter, defaultdict
 from contextlib import suppress
 from pathlib import Path
@@ -25,12 +26,14 @@ from msgspec.structs import replace
 from tests.support.repository.pages import Page
 from tests.support.runners.affected import affects, area_of, areas, covered
 from tests.support.runners.progress import Progress
+from tests.support.sites.built import RUN_VARIABLE
 
 PYTEST = (sys.executable, "-m", "pytest")
 PLUGINS = ("-p", "tests.support.runners.evidence", "-p", "tests.support.runners.progress")
 TARGETS = {"system": ("-m", "system", "-n", "auto"), "chaos": ("-m", "chaos and not benchmark")}
 RECORD = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "bgplb/slow-tests.jsonl"
 RECORD_EVERY_S = 2
+RUN = uuid.uuid4().hex
 
 
 class Job(NamedTuple):
@@ -139,7 +142,8 @@ class Batch:
         with tempfile.NamedTemporaryFile() as temporary:
             progress = Path(temporary.name)
             options = [*PLUGINS, *TARGETS[jobs[0].target], f"--progress={progress}", *(job.file for job in jobs)]
-            process = subprocess.Popen([*PYTEST, *options], env=os.environ | {"CI": "true"}, start_new_session=True)
+            environment = os.environ | {"CI": "true", RUN_VARIABLE: RUN}
+            process = subprocess.Popen([*PYTEST, *options], env=environment, start_new_session=True)
             try:
                 while process.poll() is None and (left_s := deadline - time.monotonic()) > 0:
                     with suppress(subprocess.TimeoutExpired):

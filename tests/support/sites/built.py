@@ -7,10 +7,15 @@ import platform
 import subprocess
 import sys
 import uuid
+from collections.abc import Callable
 from pathlib import Path
 
 from tests.support.pinned import BUILD_TIMEOUT_S, outside_time_limit, pinned
 from tests.support.repository.sources import REPOSITORY
+
+RUN_VARIABLE = "BGPLB_TEST_RUN"
+"""The pytest runs of one `make test-slow` have the same value, and so share their builds."""
+_THIS_PROCESS = uuid.uuid4().hex
 
 
 def build(repository: Path, *options: str) -> list[Path]:
@@ -31,18 +36,23 @@ def rebuild(folder: Path, *options: str) -> Path:
     return folder / "build/packages"
 
 
-@functools.cache
-def packages() -> list[Path]:
-    """This checkout's packages, built once per test run: a second build would delete them under another worker."""
-    run = os.environ.get("PYTEST_XDIST_TESTRUNUID") or uuid.uuid4().hex
-    stamp = REPOSITORY / "build/packages.run"
+def once_per_run(product: Path, make: Callable[[], object]) -> None:
+    """Call `make` unless this test run has made `product` already, and nothing has replaced it since."""
+    run = os.environ.get(RUN_VARIABLE) or os.environ.get("PYTEST_XDIST_TESTRUNUID") or _THIS_PROCESS
+    stamp = product.with_suffix(".run")
     stamp.parent.mkdir(exist_ok=True)
     with outside_time_limit(), stamp.open("a") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        if stamp.read_text() != run:
-            build(REPOSITORY)
-            stamp.write_text(run)
-    return sorted((REPOSITORY / "build/packages").glob("*.deb"))
+        if not product.exists() or stamp.read_text() != f"{run} {product.stat().st_mtime_ns}":
+            make()
+            stamp.write_text(f"{run} {product.stat().st_mtime_ns}")
+
+
+@functools.cache
+def packages() -> list[Path]:
+    """This checkout's packages. A second build in the same run would delete them under another worker."""
+    once_per_run(folder := REPOSITORY / "build/packages", lambda: build(REPOSITORY))
+    return sorted(folder.glob("*.deb"))
 
 
 @functools.cache
