@@ -36,6 +36,8 @@ def _used_by(file: str) -> set[str]:
     for package, names in re.findall(r"from (tests[\w.]*) import (\([^)]*|.*)", text):
         modules += [f"{package}.{name}" for name in re.findall(r"\w+", names)]
     pages = {folder + page for page in re.findall(r'"([\w/-]+\.md)"', text) for folder in ("", "docs/")}
+    if re.search(r"(?<!def )\bpages\(\)", text):
+        pages |= {"docs", *(page.name for page in REPOSITORY.glob("*.md"))}
     conftests = {str(folder / "conftest.py") for folder in Path(file).parents}
     helpers = {module.replace(".", "/") + end for module in modules for end in (".py", "/__main__.py")}
     beside = {str(Path(file).with_name(name)) for name in re.findall(r'with_name\("([\w.]+)"', text)}
@@ -74,4 +76,5 @@ def affects(file: str, test_file: str) -> bool:
     names = _names(file)
     if names & covered()[area_of(test_file)] or names & _inputs(test_file):
         return True
-    return not (file.startswith("tests/") or file.endswith(".md") or any(names & paths for paths in covered().values()))
+    is_source = not file.startswith(("tests/", "docs/")) and not file.endswith(".md")
+    return is_source and not any(names & paths for paths in covered().values())

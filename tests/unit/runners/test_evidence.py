@@ -28,7 +28,7 @@ def test_sum(case, tmp_path):
 """
 WAITING = """\
 import pytest, time
-from tests import evidence
+from tests.support.runners import evidence
 @pytest.mark.parametrize("number", range(20))
 def test_wait(number, pytestconfig):
     while not (pytestconfig.stash[evidence.RUN_FOLDER] / evidence.FAILED).exists():

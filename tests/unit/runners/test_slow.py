@@ -152,7 +152,7 @@ STORE, SITE = "tests/contract/store/test_faults.py", "tests/unit/docs/test_site.
         ("tests/sim/run.py", {"tests/sim/test_seeds.py"}, {STORE}),
         ("CHANGELOG.md", {SITE}, {STORE}),
         ("README.md", {"tests/e2e/install/test_quick_start.py", SITE}, {STORE}),
-        ("docs/guides/egress.md", {EGRESS, SITE}, {STORE}),
+        ("docs/guides/egress.md", {EGRESS, SITE}, {STORE, "tests/unit/fsm/test_resume.py"}),
         ("Makefile", {"tests/e2e/try_the_lab/test_demos.py"}, {STORE}),
         ("requirements.lock", {REBOOT, STORE, SITE}, set()),
         ("tests/conftest.py", {REBOOT, STORE, SITE}, set()),

@@ -9,6 +9,8 @@ from tests.support.repository.sources import REPOSITORY, tracked_files
 
 PATH = re.compile(r"(?<![\w-])(?<!\w/)tests/[\w./*-]*[\w*]")
 MODULE = re.compile(r"(?<![\w./-])tests(?:\.\w+)+")
+IMPORT = re.compile(r"\bfrom (tests[\w.]*) import (\w+)")
+"""This also finds the imports of programs in strings."""
 INVENTING = ("tests/unit/docs/test_links.py", "tests/unit/runners/test_slow.py", "tests/unit/runners/test_tiers.py")
 """These make repositories of their own."""
 NO_MODULES = ("tests.yaml", "tests.reverse")
@@ -23,7 +25,8 @@ def is_module(name: str) -> bool:
 
 def missing(text: str) -> list[str]:
     paths = [path for path in set(PATH.findall(text)) if not any(REPOSITORY.glob(path))]
-    return sorted(paths + [name for name in set(MODULE.findall(text)) if not (name in NO_MODULES or is_module(name))])
+    modules = {*MODULE.findall(text), *map(".".join, IMPORT.findall(text))}
+    return sorted(paths + [name for name in modules if not (name in NO_MODULES or is_module(name))])
 
 
 def test_every_named_path_and_module_of_the_tests_exists():
@@ -37,3 +40,4 @@ def test_every_named_path_and_module_of_the_tests_exists():
 def test_a_wrong_name_is_found():
     assert missing("tests/sim/test_*.py, python -m tests.sim, tests.support.pinned.may_build, /etc/tests/x.") == []
     assert missing("[a](../tests/gone.py), -m tests.sim.gone") == ["tests.sim.gone", "tests/gone.py"]
+    assert missing("from tests import gone; from tests.sim import run") == ["tests.gone"]
