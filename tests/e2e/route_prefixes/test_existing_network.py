@@ -18,6 +18,7 @@ from tests.support.internals import in_namespace
 from tests.support.lab.lifecycle import lab_options, running_lab
 from tests.support.lab.local_clients import calico_check, namespace_of, pods_on_gateways, unserved
 from tests.support.lab.status import wait_status, wait_verdict
+from tests.support.lab.versions import uninstalled
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab, pytest.mark.chaos, pytest.mark.timeout(600)]
@@ -121,16 +122,29 @@ def clients(lab):
         yield pods | {host: namespace_of(lab, host) for host in (*lab.topology.gateways, "worker-1")}
 
 
+def unserved_cells(lab, clients, served):
+    cells = set()
+    for check in (nullcontext, calico_check):
+        with check(lab):
+            cells |= {(check.__name__, *pair) for pair in unserved(clients, served, TCP_PORT)}
+    return cells
+
+
 class TestLocalClients:
-    @pytest.mark.parametrize("serve", [by_dnat, by_local_address, by_forwards])
-    def test_a_pool_address_works_from_everywhere_as_any_other_does(self, lab, clients, serve):
+    @pytest.mark.parametrize("serve", [by_dnat, by_local_address])
+    def test_every_client_reaches_every_address_before_and_after_the_installation(self, lab, clients, serve):
+        served = (*IN_POOL, *OUTSIDE_POOL)
         with serve(lab):
+            with uninstalled(lab, *lab.topology.gateways):
+                on_gateways(lab, "sysctl", *map("=".join, standard.FORWARDING_SYSCTLS.items()))  # as any node has
+                before = unserved_cells(lab, clients, served)
             wait_served(lab, IN_POOL)
-            for check in (nullcontext, calico_check):
-                with check(lab):
-                    if serve is not by_forwards:
-                        assert unserved(clients, OUTSIDE_POOL, TCP_PORT) == set(), "the control"
-                    assert unserved(clients, IN_POOL, TCP_PORT) == set(), check.__name__
+            assert unserved_cells(lab, clients, served) == before == set()
+
+    def test_the_forwards_of_a_public_pool_work_from_everywhere(self, lab, clients):
+        with by_forwards(lab):
+            wait_served(lab, IN_POOL)
+            assert unserved_cells(lab, clients, IN_POOL) == set()
 
     def test_the_forwards_of_a_private_pool_work_from_everywhere(self, lab, clients):
         private = "10.80.0.20", "fd80::20"
@@ -184,8 +198,12 @@ class TestTransit:
         set_pool(lab, SIZES["the whole prefix"])  # the daemon starts beside it
         with announcing(lab, WAYS[way]):
             wait_served(lab)
-            before = transit_updates(lab)
-            assert transit_routes(lab) == ANNOUNCED
+            beside = transit_routes(lab), transit_updates(lab)
+            with uninstalled(lab, EDGE):
+                assert "192.0.2." not in lab.run_on(EDGE, "ip", "route", "show", "proto", "77")
+                before = transit_updates(lab)
+                assert beside == (transit_routes(lab), before) == (ANNOUNCED, before)
+            wait_served(lab)
             demo.move_pool(lab, demo.other_gateway(lab, observe.pool(lab)["owner"]), "a test")
             for prefixes in (*SIZES.values(), SIZES["the whole prefix"]):
                 set_pool(lab, prefixes)

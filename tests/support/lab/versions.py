@@ -1,6 +1,8 @@
 """Rolling upgrades of a lab's daemons to another bgplb version, under probe traffic."""
 
 import time
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -79,6 +81,19 @@ def replace_daemon(lab: Lab, machine: str, bgplb: str) -> None:
     stop_daemon(lab, machine)
     start_daemon(lab, machine, bgplb)
     observe.wait_settled(lab, 2 * MOVE_TIMEOUT_S)
+
+
+@contextmanager
+def uninstalled(lab: Lab, *machines: str) -> Iterator[None]:
+    """Stop the agents and remove all that they have made. They start afresh when the block ends."""
+    for machine in machines:
+        stop_daemon(lab, machine)
+        lab.run_on(machine, *_daemon(lab, machine).argv, "cleanup")
+    try:
+        yield
+    finally:
+        for machine in machines:
+            start_daemon(lab, machine, LOCAL_PROGRAMS.bgplb)
 
 
 def moved(lab: Lab) -> bool | None:
