@@ -55,6 +55,10 @@ def _inputs(test_file: str) -> set[str]:
     return found
 
 
+def reads_all_pages(test_file: str) -> bool:
+    return "docs" in _inputs(test_file)
+
+
 def _readers(data: Path) -> set[str]:
     """The code beside a test's data: the files that name its folder or, if none does, all of them."""
     folder = next(folder for folder in data.parents if (REPOSITORY / folder / "__init__.py").exists())

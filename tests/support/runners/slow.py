@@ -24,7 +24,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.support.repository.pages import Page
-from tests.support.runners.affected import affects, area_of, areas, covered
+from tests.support.runners.affected import affects, area_of, areas, covered, reads_all_pages
 from tests.support.runners.progress import Progress
 from tests.support.sites.built import RUN_VARIABLE
 
@@ -80,7 +80,7 @@ class Changes:
     def _affects(self, file: str, test_file: str) -> bool:
         """Many labs install with the README's commands, but an edit to the rest of it does not affect them."""
         if file == "README.md" and self._has_same_commands:
-            return file in covered()[area_of(test_file)] or affects("docs/README.md", test_file)
+            return file in covered()[area_of(test_file)] or reads_all_pages(test_file)
         return affects(file, test_file)
 
 
