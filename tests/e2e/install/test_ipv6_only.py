@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from dataplane.host.namespace import in_namespace
+from tests.support.internals import in_namespace
 from tests.support.sites.home_site import GATEWAYS, PUBLIC, SERVER, SERVICE, fetch_from, first_hop, ip
 from tests.support.sites.quick_start import QuickStart
 from tests.support.sites.small_internet import NetworkNamespace, wire
