@@ -30,7 +30,7 @@ from tests.support.sites.built import RUN_VARIABLE
 
 PYTEST = (sys.executable, "-m", "pytest")
 PLUGINS = ("-p", "tests.support.runners.evidence", "-p", "tests.support.runners.progress")
-TARGETS = {"system": ("-m", "system", "-n", "auto"), "chaos": ("-m", "chaos and not benchmark")}
+TARGETS = {"system": "system", "chaos": "chaos and not benchmark"}
 RECORD = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "bgplb/slow-tests.jsonl"
 RECORD_EVERY_S = 2
 RUN = uuid.uuid4().hex
@@ -86,12 +86,18 @@ class Changes:
 
 def find_jobs(folders: list[str], target: str) -> Counter[Job]:
     """The files with tests of this target, and the number of those."""
-    command = [*PYTEST, "--collect-only", "-q", *TARGETS[target], *(f"tests/{folder}" for folder in folders)]
+    command = [*PYTEST, "--collect-only", "-q", "-m", TARGETS[target], *(f"tests/{folder}" for folder in folders)]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     if done.returncode not in (pytest.ExitCode.OK, pytest.ExitCode.NO_TESTS_COLLECTED):
         sys.exit(done.stdout[-3000:] + done.stderr)
     tests = [line for line in done.stdout.partition("\n\n")[0].splitlines() if "::" in line]
     return Counter(Job(test.partition("::")[0], target) for test in tests)
+
+
+def pytest_options(job: Job) -> list[str]:
+    """Chaos tests need an idle machine, except for those on virtual time, which each take one processor."""
+    workers = ["-n", "auto"] if job.target == "system" else ["-n", "logical"] if area_of(job.file) == "sim" else []
+    return ["-m", TARGETS[job.target], *workers]
 
 
 class Record:
@@ -141,7 +147,7 @@ class Batch:
         jobs = list(self._unrecorded)
         with tempfile.NamedTemporaryFile() as temporary:
             progress = Path(temporary.name)
-            options = [*PLUGINS, *TARGETS[jobs[0].target], f"--progress={progress}", *(job.file for job in jobs)]
+            options = [*PLUGINS, *pytest_options(jobs[0]), f"--progress={progress}", *(job.file for job in jobs)]
             environment = os.environ | {"CI": "true", RUN_VARIABLE: RUN}
             process = subprocess.Popen([*PYTEST, *options], env=environment, start_new_session=True)
             try:

@@ -10,7 +10,11 @@ from tests.support.runners import slow
 from tests.support.runners.affected import affects
 
 pytestmark = pytest.mark.slow
-FILES = {"etcd": "tests/contract/store/test_a.py", "simulation": "tests/sim/test_b.py", "next": "tests/sim/test_c.py"}
+FILES = {
+    "etcd": "tests/contract/store/test_a.py",
+    "upgrade": "tests/migrations/test_b.py",
+    "next": "tests/migrations/test_c.py",
+}
 NAMES = {file: name for name, file in FILES.items()}
 PROGRESS = "tests/support/runners/progress.py"
 
@@ -39,11 +43,11 @@ def run(tmp_path, monkeypatch, record):
     monkeypatch.chdir(tmp_path / "clone")
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
-    monkeypatch.setattr(slow, "areas", lambda: ["contract/store", "sim"])
+    monkeypatch.setattr(slow, "areas", lambda: ["contract/store", "migrations"])
     commit("tests/support/runners/evidence.py", "")
     commit(PROGRESS, (REPOSITORY / PROGRESS).read_text())
     commit_test("etcd", "pass")
-    commit_test("simulation", "pass")
+    commit_test("upgrade", "pass")
     record.touch()
 
     def run(*options):
@@ -59,19 +63,19 @@ def test_a_pass_holds_until_a_change_affects_its_area(run, capsys):
     first = slow.clean_commit()
     assert run("--minutes=0") == (1, [])
     assert run("--area=contract/store") == (0, ["etcd passed"])
-    assert run() == (0, ["simulation passed"])
+    assert run() == (0, ["upgrade passed"])
     commit("orchestrator/pki/crl.py")
     assert run("--minutes=0") == (1, [])
     row = capsys.readouterr().out.splitlines()[-3]
     assert row.split()[:5] == [FILES["etcd"], "chaos", first[:8], "1", "0"] and row.endswith("pki/crl.py changed")
     assert run() == (0, ["etcd passed"])
-    assert run("--all") == (0, ["simulation passed"])
+    assert run("--all") == (0, ["upgrade passed"])
 
 
 def test_a_failure_stays_owed_and_the_stalest_file_goes_first(run, capsys):
     commit_test("etcd", "assert False")
     assert run("--since=HEAD~") == (1, ["etcd failed"])
-    assert run() == (1, ["simulation passed", "etcd failed"])
+    assert run() == (1, ["upgrade passed", "etcd failed"])
     assert f"    {FILES['etcd']}::test_it\n" in capsys.readouterr().out
 
 
@@ -82,25 +86,25 @@ def test_the_budget_stops_a_file_and_does_not_start_it_again(run):
 
 
 def test_a_pass_at_an_unknown_commit_is_owed_and_a_file_without_tests_is_not(run, record):
-    commit(FILES["simulation"], "")
+    commit(FILES["upgrade"], "")
     record.write_text(json.dumps({"job": [FILES["etcd"], "chaos"], "commit": "f" * 40, "result": "passed"}) + "\n")
     assert run() == (0, ["etcd passed"])
 
 
 def test_a_run_with_too_little_time_keeps_the_finished_files_and_the_next_one_continues(run, record):
-    commit_test("simulation", "time.sleep(1)")
+    commit_test("upgrade", "time.sleep(1)")
     commit_test("next", "time.sleep(500)")
-    commit("tests/sim/test_d.py", Path(FILES["etcd"]).read_text())
-    assert run("--minutes=0.1", "--area=sim") == (1, ["simulation passed", "next stopped"])
+    commit("tests/migrations/test_d.py", Path(FILES["etcd"]).read_text())
+    assert run("--minutes=0.1", "--area=migrations") == (1, ["upgrade passed", "next stopped"])
     assert 1 <= json.loads(record.read_text().splitlines()[0])["duration_s"] < 5
-    assert run("--minutes=0.05", "--area=sim") == (1, ["tests/sim/test_d.py passed"])
+    assert run("--minutes=0.05", "--area=migrations") == (1, ["tests/migrations/test_d.py passed"])
 
 
 def test_a_failure_leaves_only_its_own_file_owed(run):
-    commit_test("simulation", "assert False")
+    commit_test("upgrade", "assert False")
     commit_test("next", "pass")
-    assert run("--area=sim") == (1, ["simulation failed", "next passed"])
-    assert run("--area=sim") == (1, ["simulation failed"])
+    assert run("--area=migrations") == (1, ["upgrade failed", "next passed"])
+    assert run("--area=migrations") == (1, ["upgrade failed"])
 
 
 @pytest.mark.parametrize(
