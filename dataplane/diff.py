@@ -143,8 +143,13 @@ def add_rules(rules: Iterable[Rule]) -> list[AddRule]:
 
 
 def delete_rules(rules: Iterable[Rule]) -> list[DeleteRule]:
-    """Order the deletions so that no rule outlasts the exemptions above it."""
-    return [DeleteRule(rule) for rule in sorted(rules, key=_rule_order, reverse=True)]
+    """Order the deletions so that no rule outlasts the exemptions above it.
+
+    A `goto` that leads to other obsolete rules is no exemption. It goes first, since it keeps packets from newer rules.
+    """
+    obsolete = sorted(rules, key=_rule_order, reverse=True)
+    blocks = {(rule.family, rule.priority) for rule in obsolete if _acts(rule)}
+    return [DeleteRule(rule) for rule in sorted(obsolete, key=lambda rule: (rule.family, rule.goto) not in blocks)]
 
 
 def restore_ops(actual: KernelState, desired: KernelState) -> tuple[Op, ...]:
@@ -259,8 +264,12 @@ def _route_order(route: Route) -> tuple[int, str, int]:
 
 
 def _rule_order(rule: Rule) -> tuple[bool, int, str, int, str]:
-    acts = bool(rule.table or rule.goto or rule.blackhole)  # the others are only targets
-    return (acts, rule.priority, rule.family, rule.table, repr(rule))
+    return (_acts(rule), rule.priority, rule.family, rule.table, repr(rule))
+
+
+def _acts(rule: Rule) -> bool:
+    """The other rules are only the targets of a `goto`."""
+    return bool(rule.table or rule.goto or rule.blackhole)
 
 
 def _address_order(address: Address) -> tuple[str, str]:
