@@ -26,6 +26,7 @@ from dataplane.netlink.netlink import Netlink, set_ipv4_forwarding
 from dataplane.netlink.transport import NetlinkSocket, kernel_error
 from dataplane.nft import inventory, program
 from dataplane.nft.owned import OwnedTable
+from dataplane.nft.syntax import address, quoted
 from dataplane.probe.responder import ProbeNamespace
 from fsm.numbers import NftTable, Priority, RouteTable, RulePriority
 
@@ -67,7 +68,7 @@ def host_table(limit: TunnelLimit, responder: ProbeNamespace, tunnel_index: int,
     inside = responder.inside_address(4)
     send = f"meta mark set {limit.mark} fwd ip to"
     there = f"ip protocol 17 ip daddr != {inside} meta mark != {limit.mark} {send} {inside} device {responder_index}"
-    back = f"ip protocol 17 ip saddr != {inside} {send} {limit.edge} device {tunnel_index}"
+    back = f"ip protocol 17 ip saddr != {inside} {send} {address(limit.edge)} device {tunnel_index}"
     no_redirects = "icmp type redirect drop"  # the responder sends them because the packets leave as they came
     return _table(responder.host_device, egress=[there], ingress=[back, no_redirects])
 
@@ -80,7 +81,7 @@ def responder_table(responder: ProbeNamespace) -> str:
 def _table(device: str, **rules_by_hook: list[str]) -> str:
     lines = [program.removal(TABLE), f"add table {TABLE}"]
     for hook, rules in rules_by_hook.items():
-        base = f'type filter hook {hook} device "{device}" priority {Priority.FRAGMENTS};'
+        base = f"type filter hook {hook} device {quoted(device)} priority {Priority.FRAGMENTS};"
         lines.append(f"add chain {TABLE} on_{hook} {{ {base} }}")
         lines += (f"add rule {TABLE} on_{hook} {rule}" for rule in rules)
     return "\n".join([*lines, ""])

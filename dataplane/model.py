@@ -221,7 +221,7 @@ interfaces that are down. The addresses are local all the same. More kernels hav
 class KernelState:
     """The actual or desired state of one network namespace.
 
-    ``nft`` is the normalised text of table ``inet bgplb`` (see :mod:`dataplane.nft.rules`), None if it is absent.
+    ``nft`` is the rule set of table ``inet bgplb`` (see :mod:`dataplane.nft.rules`), None if it is absent.
     ``sysctls`` maps dotted names to values; a desired state lists only the required ones.
     """
 

@@ -11,6 +11,7 @@ from dataplane.firewall import zones
 from dataplane.firewall.evaluation import Drop, Firewall
 from dataplane.firewall.openings import TUNNEL_PREFIX, Flow, Opening, Transit, blocking_rules, last_deny_rule, versions
 from dataplane.nft.listing import Chain
+from dataplane.nft.syntax import quoted
 from fsm.numbers import TUNNEL_RANGES
 
 DOCKER_USER = "DOCKER-USER"
@@ -169,7 +170,7 @@ def input_rules(drop: Drop, opening: Opening, *, has_ufw: bool = True) -> Iterat
         case "firewalld":
             yield from _firewalld_input(drop, opening)
         case "nftables":
-            where = f'iifname "{interface}" ' if interface else ""
+            where = f"iifname {quoted(interface)} " if interface else ""
             where += f"{'ip6' if ':' in lan else 'ip'} saddr {lan} " if lan else ""
             rule = _nft(drop.base, f"{where}{protocol} dport {opening.ports('-')}")
             yield replace(rule, opening=opening).placed_in(drop.base, drop)
@@ -225,8 +226,8 @@ def _flow_rules(drop: Drop, flow: Flow, has_ufw: bool) -> Iterator[Rule]:
             pass  # it accepts established connections before any zone or policy
         case "nftables", _:
             match = {
-                "srv6": f'{direction[0]}ifname "{flow.device}" ip6 daddr {flow.segments}',
-                "echo": f'iifname "{flow.device}" {"icmp" if flow.version == 4 else "icmpv6"} type echo-request',
+                "srv6": f"{direction[0]}ifname {quoted(flow.device)} ip6 daddr {flow.segments}",
+                "echo": f"iifname {quoted(flow.device)} {'icmp' if flow.version == 4 else 'icmpv6'} type echo-request",
                 "replies": "ct state established,related",
             }[flow.kind]
             yield replace(_nft(base, match), flow=flow).placed_in(base, drop)
@@ -253,7 +254,7 @@ def forwarding_rules(
                 for option in ("set-target=ACCEPT", f"add-ingress-zone={ingress}", f"add-egress-zone={egress}"):
                     yield _firewalld(f"--policy={policy} --{option}")
             case "nftables":
-                rule = _nft(base, f'{transit.direction[0]}ifname "{prefix}*"')
+                rule = _nft(base, f"{transit.direction[0]}ifname {quoted(f'{prefix}*')}")
                 yield replace(rule, transit=transit).placed_in(base, drop)
             case other:
                 yield _iptables(base.siblings[DOCKER_USER] if other == "Docker" else base, transit, drop)

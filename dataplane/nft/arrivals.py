@@ -11,7 +11,9 @@ from typing import NamedTuple
 from dataplane.netlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.nft import program
 from dataplane.nft.clients import expiring_elements
+from dataplane.nft.matches import any_tunnel, destination
 from dataplane.nft.owned import OwnedTable
+from dataplane.nft.syntax import transport
 from dataplane.probe.outside import WINDOW, datagram
 from fsm.numbers import Dnat, NftTable, Priority
 from fsm.records.forwarding import PortMapping, merged
@@ -43,8 +45,8 @@ def script(mappings: Collection[PortMapping], token: int, interface_prefix: str,
         if ignored := merged(tuple(sorted(each for each in no_clients if (":" in each) == (v == 6)))):
             clients.append(f"{ip} saddr {{ {', '.join(ignored)} }} accept")
         same = [each for each in mappings if each.version == v]
-        clients += (f"{match} update @clients{v} {key} accept" for match in _mapped(same, ip))
-    inside = f'iifname "{interface_prefix}*"', 'iifname "lo"'
+        clients += (f"{match} update @clients{v} {key} accept" for match in _mapped(same))
+    inside = f"iifname {any_tunnel(interface_prefix)}", 'iifname "lo"'
     payload = datagram(token)
     lines = [
         *sets,
@@ -75,14 +77,14 @@ def _chain(name: str, *rules: str) -> list[str]:
     return [f"chain {name} {{", *rules, "}"]
 
 
-def _mapped(mappings: Iterable[PortMapping], ip: str) -> Iterator[str]:
+def _mapped(mappings: Iterable[PortMapping]) -> Iterator[str]:
     """Yield one match for the ports of each address and protocol."""
     ranges: dict[tuple[str, str], set[tuple[int, int]]] = {}
     for each in mappings:
         ranges.setdefault((each.address, each.protocol), set()).add((each.port, each.end_port))
     for (address, protocol), ends in sorted(ranges.items()):
         ports = ", ".join(str(first) if first == last else f"{first}-{last}" for first, last in sorted(ends))
-        yield f"{protocol} dport {{ {ports} }} {f'{ip} daddr {address}' if address else 'fib daddr type local'}"
+        yield f"{transport(protocol)} dport {{ {ports} }} {destination(address) if address else 'fib daddr type local'}"
 
 
 class Arrivals:

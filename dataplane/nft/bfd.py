@@ -1,8 +1,7 @@
 """The chain of the table ``inet bgplb`` that gives BFD a source port which other routers accept. No I/O."""
 
-from ipaddress import ip_address
-
-from dataplane.nft.rules import Json, chain, is_, rules, ruleset_of
+from dataplane.nft.matches import destination, source
+from dataplane.nft.rules import base_chain, ruleset_of
 from fsm.numbers import Priority
 
 CONTROL_PORT, LOWEST_SOURCE_PORT = 3784, 49152
@@ -18,16 +17,6 @@ def source_port_rules(address: str, router: str) -> str:
     would miss a session that began before the rule. A router identifies a session by its discriminator, so one that is
     up survives the change, and it answers to the control port.
     """
-    port = _field("udp", "sport")
-    rule = [
-        is_(_field("ip6", "saddr"), str(ip_address(address))),
-        is_(_field("ip6", "daddr"), str(ip_address(router))),
-        is_(_field("udp", "dport"), CONTROL_PORT),
-        is_(port, LOWEST_SOURCE_PORT, "<"),
-        {"mangle": {"key": port, "value": SOURCE_PORT}},
-    ]
-    return ruleset_of([chain("fabric_bfd", "filter", "output", Priority.MANGLE)], rules("fabric_bfd", [rule]))
-
-
-def _field(protocol: str, name: str) -> Json:
-    return {"payload": {"protocol": protocol, "field": name}}
+    control = f"{source(address)} {destination(router)} udp dport {CONTROL_PORT}"
+    rewrite = f"{control} udp sport < {LOWEST_SOURCE_PORT} udp sport set {SOURCE_PORT}"
+    return ruleset_of(base_chain("fabric_bfd", "filter", "output", Priority.MANGLE, [rewrite]))

@@ -11,11 +11,12 @@ from typing import NamedTuple
 from dataplane.conntrack.census import client_name
 from dataplane.nft import netlink
 from dataplane.nft.clients import expiring_elements
-from dataplane.nft.matches import family
+from dataplane.nft.matches import destination, destination_ports, family, source
 from dataplane.nft.owned import OwnedTable, RulesRefused
+from dataplane.nft.syntax import address, quoted
 from fsm.budgets import OTHERS, OUTBOUND, Holder
 from fsm.numbers import NftTable, Priority
-from fsm.records.forwarding import PortMapping, format_ports
+from fsm.records.forwarding import PortMapping
 
 TABLE = f"inet {NftTable.CLIENTS}"
 MAX_TRACKED = 65_535
@@ -76,12 +77,12 @@ def limit_rules(pool: str, mappings: Sequence[PortMapping]) -> Rules:
 
 def _translated_by(mapping: PortMapping, mappings: Sequence[PortMapping]) -> str:
     ip = family(mapping.version)
-    match = f"{ip} daddr {mapping.to} {mapping.protocol} dport {format_ports('', mapping.port, mapping.end_port)}"
+    match = f"{destination(mapping.to)} {destination_ports(mapping.protocol, mapping.port, mapping.end_port)}"
     if mapping.address:
-        return f"{match} ct original {ip} daddr {mapping.address}"
+        return f"{match} ct original {destination(mapping.address)}"
     ports = mapping.to, mapping.protocol, mapping.ports
     specific = (each.address for each in mappings if each.address and (each.to, each.protocol, each.ports) == ports)
-    return match + "".join(f" ct original {ip} daddr != {address}" for address in specific)
+    return match + "".join(f" ct original {ip} daddr != {address(public)}" for public in specific)
 
 
 def budget_rules(
@@ -105,11 +106,10 @@ def budget_rules(
 
 def _held_by(holder: Holder, prefixes: Sequence[str]) -> Iterator[str]:
     for prefix in prefixes:
-        ip = "ip6" if ":" in prefix else "ip"
         if holder.client in (OTHERS, OUTBOUND):
-            yield f"{ip} {'daddr' if holder.client == OTHERS else 'saddr'} {prefix}"
+            yield destination(prefix) if holder.client == OTHERS else source(prefix)
         elif (":" in holder.client) == (":" in prefix):
-            yield f"{ip} saddr {holder.client} {ip} daddr {prefix}"
+            yield f"{source(holder.client)} {destination(prefix)}"
 
 
 class ClientLimits:
@@ -150,9 +150,9 @@ class ClientLimits:
         yield "new ct state != new accept"
         yield "new meta l4proto != 6 meta l4proto != 17 accept"
         if self._tunnels:  # an edge's own probes do not pass this hook
-            yield f'new iifname != "{self._tunnels}" accept'
-            for address in sorted(exempt):
-                yield f"new {'ip6' if ':' in address else 'ip'} saddr {address} accept"
+            yield f"new iifname != {quoted(self._tunnels)} accept"
+            for prefix in sorted(exempt):
+                yield f"new {source(prefix)} accept"
 
     def _script(self, rules: Rules, exempt: Collection[str]) -> str:
         priority = Priority.GATEWAY_BUDGETS if self._tunnels else Priority.CLIENT_LIMITS

@@ -8,6 +8,8 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
 from dataplane.nft import program
+from dataplane.nft.matches import destination, destination_ports
+from dataplane.nft.syntax import address, quoted
 from fsm.numbers import NftTable, Priority
 
 TABLE = f"netdev {NftTable.DEVICES}"
@@ -39,19 +41,19 @@ def pin_table(pins: Collection[Pin]) -> str | None:
     lines += ["meta skuid >= 0 accept", *(f"{match} drop" for match in _LATER_FRAGMENTS)]  # only local packets have one
     lines += [*(rule for pin in ordered for rule in _drops(pin)), "}"]
     for number, interface in enumerate(sorted({pin.interface for pin in pins})):
-        lines += [f"chain link{number} {{", f'type filter hook egress device "{interface}" priority {Priority.FILTER};']
+        hook = f"type filter hook egress device {quoted(interface)} priority {Priority.FILTER};"
+        lines += [f"chain link{number} {{", hook]
         lines += [*(f"{ip} daddr @backends_{ip} goto backend" for ip in families), "}"]
     return "\n".join([f"{program.removal(TABLE)}table {TABLE} {{", *lines, "}\n"])
 
 
 def _sets(ip: str, pins: Collection[Pin]) -> Iterator[str]:
-    addresses = ", ".join(pin.address for pin in pins)
-    pairs = ", ".join(f"{pin.address} . {mac}" for pin in pins for mac in sorted(pin.macs))
+    addresses = ", ".join(address(pin.address) for pin in pins)
+    pairs = ", ".join(f"{address(pin.address)} . {address(mac)}" for pin in pins for mac in sorted(pin.macs))
     yield f"set backends_{ip} {{ typeof {ip} daddr; elements = {{ {addresses} }}; }}"
     yield f"set known_{ip} {{ typeof {ip} daddr . ether daddr; elements = {{ {pairs} }}; }}"
 
 
 def _drops(pin: Pin) -> Iterator[str]:
     for protocol, first, last in sorted(pin.ports):
-        ports = first if first == last else f"{first}-{last}"
-        yield f"{_FAMILIES[pin.version]} daddr {pin.address} {protocol} dport {ports} drop"
+        yield f"{destination(pin.address)} {destination_ports(protocol, first, last)} drop"

@@ -10,34 +10,28 @@ such as kube-proxy's, never see it. After End.DX4 or End.DX6, a real one drops t
 An attachment is a tenant network's connection to a compute node.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from ipaddress import ip_address, ip_network
-from typing import Any
+from ipaddress import ip_address
 
-from dataplane.nft.matches import ct_state, one_of, span
-from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
+from dataplane.nft.matches import (
+    by_family,
+    destination,
+    family_of,
+    nat,
+    source,
+)
+from dataplane.nft.rules import Map, base_chain, ruleset_of
+from dataplane.nft.syntax import address, interfaces, quoted, rule, span
 from fsm.numbers import Dnat, Priority, Snat, Zone
 
 PORTS = (1024, 65535)
 """The SNAT port range. All gateways use the whole range, because conntrack sync gives them the same connections."""
 PROBE_ZONE = Zone.PROBES
-_WITH_PORTS = {4: ["icmp", "tcp", "udp"], 6: ["tcp", "udp", "ipv6-icmp"]}
-_ICMP = {4: "icmp", 6: "icmpv6"}
-_IP = {4: "ip", 6: "ip6"}
-_FAMILY = {4: "ipv4", 6: "ipv6"}
-
-
-def _address(side: str, version: int) -> Json:
-    return {"payload": {"protocol": _IP[version], "field": side}}
-
-
-def _version(text: str) -> int:
-    return ip_network(text).version
-
-
-def _in_prefix(side: str, prefix: str) -> Json:
-    return is_(_address(side, _version(prefix)), prefix_of(prefix))
+_WITH_PORTS = {"ip": "{ icmp, tcp, udp }", "ip6": "{ tcp, udp, icmpv6 }"}
+_ICMP = {"ip": "icmp", "ip6": "icmpv6"}
+_NFPROTO = {"ip": "ipv4", "ip6": "ipv6"}
+_ZONE = "ct original zone"
 
 
 @dataclass(frozen=True)
@@ -69,87 +63,71 @@ class GatewayEgressRules:
     ends: tuple[tuple[str, str], ...] = ()
 
     def ruleset(self) -> str:
-        no_dnat = [[*self._tenant_matches(mapping), _no_dnat(_version(mapping.inner))] for mapping in self.mappings]
-        translations = [rule for tunnel in self.tunnels for rule in self._translations(tunnel)]
+        first = [_untracked(self.segments), *self._inbound_drops(), *self._unassigned_drops()]
+        no_dnat = [f"{self._from_tenants(mapping)} {_no_dnat(family_of(mapping.inner))}" for mapping in self.mappings]
+        to_host = [f"{self._from_tenants(mapping)} counter drop" for mapping in self.mappings]
+        forwarded = [*self._probe_filter(), *self._forward_drops()]
+        translations = [*self._direct_translations(), *self._translations()]
+        leaks = [f"{match} counter drop" for match, _ in self._leaving()]
         return ruleset_of(
-            [
-                chain("egress_first", "filter", "prerouting", Priority.ZONES),
-                chain("egress_no_dnat", "nat", "prerouting", Dnat.TENANTS),
-                chain("egress_input", "filter", "input", Priority.FILTER),
-                chain("egress_pass", "filter", "forward", Priority.FILTER),
-                chain("egress_translate", "nat", "postrouting", Snat.TENANTS),
-                chain("egress_last", "filter", "postrouting", Priority.GUARDS),
-            ],
-            [
-                *rules("egress_first", [untracked(self.segments), *self._inbound_drops(), *self._unassigned_drops()]),
-                *rules("egress_no_dnat", no_dnat),
-                *rules("egress_input", [[*self._tenant_matches(mapping), _COUNT, _DROP] for mapping in self.mappings]),
-                *rules("egress_pass", [*self._probe_filter(), *self._forward_drops()]),
-                *rules("egress_translate", [*self._direct_translations(), *translations]),
-                *rules("egress_last", [rule for tunnel in self.tunnels for rule in self._leak_drops(tunnel)]),
-            ],
+            base_chain("egress_first", "filter", "prerouting", Priority.ZONES, first),
+            base_chain("egress_no_dnat", "nat", "prerouting", Dnat.TENANTS, no_dnat),
+            base_chain("egress_input", "filter", "input", Priority.FILTER, to_host),
+            base_chain("egress_pass", "filter", "forward", Priority.FILTER, forwarded),
+            base_chain("egress_translate", "nat", "postrouting", Snat.TENANTS, translations),
+            base_chain("egress_last", "filter", "postrouting", Priority.GUARDS, leaks),
         )
 
-    def _inbound_drops(self) -> list[list[Json]]:
-        """Build rules that drop packets arriving from the tunnels for a tenant's fabric-internal address."""
-        return [
-            [is_(meta("iifname"), tunnel), _in_prefix("daddr", mapping.inner), _COUNT, _DROP]
-            for tunnel in self.tunnels
-            for mapping in self.mappings
-        ]
+    def _inbound_drops(self) -> Iterator[str]:
+        """Yield rules that drop packets arriving from the tunnels for a tenant's fabric-internal address."""
+        for tunnel in self.tunnels:
+            for mapping in self.mappings:
+                yield f"iifname {quoted(tunnel)} {destination(mapping.inner)} counter drop"
 
-    def _unassigned_drops(self) -> Iterator[list[Json]]:
+    def _unassigned_drops(self) -> Iterator[str]:
         """Yield rules that keep an inner address without a holder from making conntrack entries."""
-        for mapping in self.mappings if self.sources is not None else ():
-            version = _version(mapping.inner)
-            yield [*self._tenant_matches(mapping), *_from(version, self.sources or (), "!="), _COUNT, _DROP]
+        if self.sources is not None:
+            assigned = _distinct(self.sources)
+            for mapping in self.mappings:
+                yield rule(self._from_tenants(mapping), _not_from(family_of(mapping.inner), assigned), "counter drop")
 
-    def _probe_filter(self) -> Iterator[list[Json]]:
+    def _probe_filter(self) -> Iterator[str]:
         """Yield rules that let probes reach the edge at the other end of the tunnel, and nothing else."""
-        from_fabric = is_(meta("iifname"), self.fabric)
-        for version in (4, 6):
-            if probes := _from(version, (*self.probes, *self.direct_probes)):
-                for edge in (edge for edge, _ in self.ends if _version(edge) == version):
-                    ping = is_(_address("daddr", version), edge), _icmp(version, "echo-request")
-                    yield [from_fabric, *ping, {"accept": None}]
-                yield [from_fabric, *probes, _DROP]
+        from_fabric = f"iifname {quoted(self.fabric)}"
+        for ip, probes in _distinct((*self.probes, *self.direct_probes)).items():
+            for edge in (edge for edge, _ in self.ends if family_of(edge) == ip):
+                yield f"{from_fabric} {destination(edge)} {_ICMP[ip]} type echo-request accept"
+            yield f"{from_fabric} {ip} saddr {probes} drop"
 
-    def _direct_translations(self) -> Iterator[list[Json]]:
+    def _direct_translations(self) -> Iterator[str]:
+        probes = _distinct(self.direct_probes)
         for edge, own in self.ends:
-            if probes := _from(version := _version(own), self.direct_probes):
-                yield [*probes, is_(_address("daddr", version), edge), {"snat": {"family": _IP[version], "addr": own}}]
+            if (ip := family_of(own)) in probes:
+                yield f"{ip} saddr {probes[ip]} {destination(edge)} {nat('snat', own)}"
 
-    def _tenant_matches(self, mapping: SnatMapping) -> list[Json]:
-        """Build the matches for a tenant's decapsulated packets."""
-        return [is_(meta("iifname"), self.fabric), _in_prefix("saddr", mapping.inner)]
+    def _from_tenants(self, mapping: SnatMapping) -> str:
+        """Match a tenant's decapsulated packets."""
+        return f"iifname {quoted(self.fabric)} {source(mapping.inner)}"
 
-    def _forward_drops(self) -> list[list[Json]]:
-        """Build rules that drop tenant packets bound for the fabric, an SRv6 SID or a prefix in `closed`."""
-        result = []
+    def _forward_drops(self) -> Iterator[str]:
+        """Yield rules that drop tenant packets bound for the fabric, an SRv6 SID or a prefix in `closed`."""
         for mapping in self.mappings:
-            version = _version(mapping.inner)
-            result.append([*self._tenant_matches(mapping), is_(meta("oifname"), self.fabric), _COUNT, _DROP])
-            result += [
-                [*self._tenant_matches(mapping), _in_prefix("daddr", prefix), _COUNT, _DROP]
-                for prefix in (*self.closed, self.segments)
-                if _version(prefix) == version
-            ]
-        return result
+            yield f"{self._from_tenants(mapping)} oifname {quoted(self.fabric)} counter drop"
+            for prefix in (*self.closed, self.segments):
+                if family_of(prefix) == family_of(mapping.inner):
+                    yield f"{self._from_tenants(mapping)} {destination(prefix)} counter drop"
 
-    def _translations(self, tunnel: str) -> list[list[Json]]:
-        result = []
-        for mapping in self.mappings:
-            version = _version(mapping.inner)
-            source = [is_(meta("oifname"), tunnel), _in_prefix("saddr", mapping.inner)]
-            to = {"family": _IP[version], "addr": mapping.address}
-            ports = {"port": {"range": list(PORTS)}}
-            result.append([*source, is_(meta("l4proto"), {"set": _WITH_PORTS[version]}), {"snat": {**to, **ports}}])
-            result.append([*source, {"snat": to}])
-        return result
+    def _translations(self) -> Iterator[str]:
+        for match, mapping in self._leaving():
+            with_ports = f"meta l4proto {_WITH_PORTS[family_of(mapping.inner)]}"
+            yield f"{match} {with_ports} {nat('snat', mapping.address, span(*PORTS))}"
+            yield f"{match} {nat('snat', mapping.address)}"
 
-    def _leak_drops(self, tunnel: str) -> list[list[Json]]:
-        leaving = is_(meta("oifname"), tunnel)
-        return [[leaving, _in_prefix("saddr", mapping.inner), _COUNT, _DROP] for mapping in self.mappings]
+    def _leaving(self) -> Iterator[tuple[str, SnatMapping]]:
+        """Yield the match for each mapping's untranslated packets on their way into each tunnel."""
+        for tunnel in self.tunnels:
+            for mapping in self.mappings:
+                yield f"oifname {quoted(tunnel)} {source(mapping.inner)}", mapping
 
 
 @dataclass(frozen=True)
@@ -173,108 +151,94 @@ class ComputeEgressRules:
     edges: tuple[str, ...] = ()
 
     def ruleset(self) -> str:
-        zoned = {"ct": {"key": "zone", "dir": "original"}}
-        of_interface = [[name, zone] for name, zone in sorted(self.zones.items())]
-        setting = [{"mangle": {"key": zoned, "value": _mapped(meta("iifname"), of_interface)}}] if self.zones else []
-        translations: list[list[Json]] = []
-        leaks: list[list[Json]] = []
+        outbound, maps = f"oifname {quoted(self.device)}", list[Map]()
         # A tenant that sends to a SID itself could reach another tenant's network.
-        to_sid = _in_prefix("daddr", self.segments)
-        forged = [[is_(meta("iifname"), name), to_sid, _COUNT, _DROP] for name in sorted(self.zones)]
-        for version in (4, 6):
-            pairs = [[z, a] for z, given in sorted(self.inner.items()) for a in given if _version(a) == version]
-            outbound = is_(meta("oifname"), self.device)
-            probes = {source: inner for source, inner in self.probes.items() if _version(source) == version}
-            for source, address in probes.items():
-                to = {"family": _IP[version], "addr": address}
-                translations.append([outbound, is_(zoned, PROBE_ZONE), *_from(version, [source]), {"snat": to}])
-            translations += ([outbound, *rule] for rule in self._narrow_translations(version, zoned, pairs))
-            if pairs:
-                translations.append([outbound, {"snat": {"family": _IP[version], "addr": _mapped(zoned, pairs)}}])
-            leaves = [is_(meta("oifname"), self.device), is_(meta("nfproto"), _FAMILY[version])]
-            inner = [*(str(address) for _, address in pairs), *probes.values()]
-            leaks.append([*leaves, *_from(version, inner, "!="), _COUNT, _DROP])
+        first = [f"iifname {quoted(name)} {destination(self.segments)} counter drop" for name in sorted(self.zones)]
+        first += _untracked(self.segments), *self._spot_check_drops()
+        if self.zones:
+            maps.append(Map.of("iifname", _ZONE, ((quoted(name), zone) for name, zone in sorted(self.zones.items()))))
+            first.append(f"{_ZONE} set {maps[-1].lookup}")
+        translations: list[str] = []
+        for ip in _NFPROTO:
+            for probe, inner in self.probes.items():
+                if family_of(probe) == ip:
+                    translations.append(f"{outbound} {_ZONE} {PROBE_ZONE} {source(probe)} {nat('snat', inner)}")
+            for by_zone, translation in self._translations(ip):
+                maps.append(by_zone)
+                translations.append(f"{outbound} {translation}")
         # NAT skips these, so they could pass `egress_last` with another tenant's inner address as their source.
-        unknown = [is_(meta("oifname"), self.device), ct_state("invalid", "untracked"), _COUNT, _DROP]
-        first = [*forged, untracked(self.segments), *self._spot_check_drops()]
+        tracked = [f"{outbound} ct state invalid,untracked counter drop", *self._edge_ping_drops()]
+        own = _distinct((*self._inner_addresses(), *self.probes.values()))
+        leaks = [rule(outbound, f"meta nfproto {_NFPROTO[ip]}", _not_from(ip, own), "counter drop") for ip in _NFPROTO]
         return ruleset_of(
-            [
-                chain("egress_first", "filter", "prerouting", Priority.ZONES),
-                chain("egress_no_dnat", "nat", "prerouting", Dnat.TENANTS),
-                chain("egress_output", "filter", "output", Priority.ZONES),
-                chain("egress_tracked", "filter", "postrouting", Priority.FILTER),
-                chain("egress_translate", "nat", "postrouting", Snat.TENANTS),
-                chain("egress_last", "filter", "postrouting", Priority.GUARDS),
-            ],
-            [
-                *rules("egress_first", [*first, *([setting] if setting else [])]),
-                *rules("egress_no_dnat", self._no_dnat()),
-                *rules("egress_output", [untracked(self.segments)]),
-                *rules("egress_tracked", [unknown, *self._edge_ping_drops(zoned)]),
-                *rules("egress_translate", translations),
-                *rules("egress_last", leaks),
-            ],
+            base_chain("egress_first", "filter", "prerouting", Priority.ZONES, first),
+            base_chain("egress_no_dnat", "nat", "prerouting", Dnat.TENANTS, list(self._no_dnat())),
+            base_chain("egress_output", "filter", "output", Priority.ZONES, [_untracked(self.segments)]),
+            base_chain("egress_tracked", "filter", "postrouting", Priority.FILTER, tracked),
+            base_chain("egress_translate", "nat", "postrouting", Snat.TENANTS, translations),
+            base_chain("egress_last", "filter", "postrouting", Priority.GUARDS, leaks),
+            maps=maps,
         )
 
-    def _spot_check_drops(self) -> Iterator[list[Json]]:
+    def _inner_addresses(self) -> list[str]:
+        return [inner for given in self.inner.values() for inner in given]
+
+    def _spot_check_drops(self) -> Iterator[str]:
         """Yield rules that keep the replies to spot checks out of the tenants' networks."""
-        for version in (4, 6):
-            inner = [address for given in self.inner.values() for address in given if _version(address) == version]
-            if inner and (from_edge := _from(version, self.edges)):
-                yield [*from_edge, is_(_address("daddr", version), _any(inner)), _icmp(version, "echo-reply"), _DROP]
+        inner = _distinct(self._inner_addresses())
+        for ip, edges in _distinct(self.edges).items():
+            if ip in inner:
+                yield f"{ip} saddr {edges} {ip} daddr {inner[ip]} {_ICMP[ip]} type echo-reply drop"
 
-    def _edge_ping_drops(self, zoned: Json) -> Iterator[list[Json]]:
+    def _edge_ping_drops(self) -> Iterator[str]:
         """Yield rules that drop a tenant's own pings to an edge, which a gateway cannot tell from spot checks."""
-        for version in (4, 6):
-            if edges := [edge for edge in self.edges if _version(edge) == version]:
-                ping = is_(_address("daddr", version), _any(edges)), _icmp(version, "echo-request")
-                yield [is_(meta("oifname"), self.device), *ping, is_(zoned, PROBE_ZONE, "!="), _COUNT, _DROP]
+        for ip, edges in _distinct(self.edges).items():
+            ping = f"{ip} daddr {edges} {_ICMP[ip]} type echo-request"
+            yield f"oifname {quoted(self.device)} {ping} {_ZONE} != {PROBE_ZONE} counter drop"
 
-    def _no_dnat(self) -> Iterator[list[Json]]:
-        for version in (4, 6) if self.zones else ():
-            private = [prefix_of(each) for each in self.private if _version(each) == version]
-            public = [is_(_address("daddr", version), one_of(private), "!=")] if private else []
-            yield [is_(meta("iifname"), one_of(sorted(self.zones))), *public, _no_dnat(version)]
+    def _no_dnat(self) -> Iterator[str]:
+        private = by_family(self.private)
+        for ip in _NFPROTO if self.zones else ():
+            public = f"{ip} daddr != {private[ip]}" if ip in private else ""
+            yield rule(f"iifname {interfaces(self.zones)}", public, _no_dnat(ip))
 
-    def _narrow_translations(self, version: int, zoned: Json, pairs: list[Any]) -> Iterator[list[Json]]:
-        """Yield the translations to a part of the ports, which bounds the closed connections that still hold one."""
-        groups: dict[int, list[Any]] = {}
-        for zone, address in pairs:
+    def _translations(self, ip: str) -> Iterator[tuple[Map, str]]:
+        """Yield the translations to inner addresses, with their maps.
+
+        Those to a part of the ports come first. That bounds the closed connections that still hold one.
+        """
+        pairs = [
+            (zone, address(inner))
+            for zone, given in sorted(self.inner.items())
+            for inner in given
+            if family_of(inner) == ip
+        ]
+        narrow: dict[int, list[tuple[int, str]]] = {}
+        for zone, inner in pairs:
             if count := self.ports.get(zone):
-                groups.setdefault(count, []).append([zone, address])
-        for count, members in sorted(groups.items()):
-            to = {"family": _IP[version], "addr": _mapped(zoned, members), "port": span(PORTS[1] + 1 - count, PORTS[1])}
-            yield [is_(meta("l4proto"), "tcp"), {"snat": to}]
+                narrow.setdefault(count, []).append((zone, inner))
+        for count, members in sorted(narrow.items()):
+            by_zone = Map.of(_ZONE, f"{ip} daddr", members)
+            yield by_zone, f"meta l4proto tcp snat {ip} to {by_zone.lookup}:{span(PORTS[1] + 1 - count, PORTS[1])}"
+        if pairs:
+            by_zone = Map.of(_ZONE, f"{ip} daddr", pairs)
+            yield by_zone, f"snat {ip} to {by_zone.lookup}"
 
 
-def _no_dnat(version: int) -> Json:
-    return {"dnat": {"family": _IP[version], "addr": _address("daddr", version)}}
+def _no_dnat(ip: str) -> str:
+    return f"dnat {ip} to {ip} daddr"
 
 
-def _icmp(version: int, type_: str) -> Json:
-    return is_({"payload": {"protocol": _ICMP[version], "field": "type"}}, type_)
+def _not_from(ip: str, sources: Mapping[str, str]) -> str:
+    """Match the packets of a family that are not from its `sources`, which are all if it has none."""
+    return f"{ip} saddr != {sources[ip]}" if ip in sources else ""
 
 
-def _from(version: int, addresses: Sequence[str], operator: str = "==") -> list[Json]:
-    """Build the match for a source among those `addresses` that are of this IP version; none if there is none."""
-    same = [address for address in addresses if (":" in address) == (version == 6)]
-    return [is_(_address("saddr", version), _any(same), operator)] if same else []
+def _untracked(segments: str) -> str:
+    """Build the rule that exempts outer SRv6 packets from conntrack; the encapsulated packets are still tracked."""
+    return f"{destination(segments)} notrack"
 
 
-def untracked(segments: str) -> list[Json]:
-    """Build an nft rule that exempts outer SRv6 packets from conntrack; the encapsulated packets are still tracked."""
-    return [is_(_address("daddr", 6), prefix_of(segments)), {"notrack": None}]
-
-
-def _any(addresses: Sequence[str]) -> Any:
-    """Build the nft operand that matches any of these IP addresses, sorted as the kernel lists them."""
-    ordered = [str(address) for address in sorted({ip_address(text) for text in addresses}, key=int)]
-    return ordered[0] if len(ordered) == 1 else {"set": ordered}
-
-
-def _mapped(key: Json, pairs: list[Any]) -> Json:
-    return {"map": {"key": key, "data": {"set": pairs}}}
-
-
-_COUNT: Json = {"counter": None}
-_DROP: Json = {"drop": None}
+def _distinct(listed: Iterable[str]) -> dict[str, str]:
+    """Like `by_family`, for addresses in any order and with repetitions."""
+    return by_family(map(str, sorted(set(map(ip_address, listed)), key=int)))

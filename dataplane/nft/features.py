@@ -28,7 +28,7 @@ class Feature:
     trial: str = ""
     """The smallest nft script that uses it."""
     pattern: str = ""
-    """Matches the scripts that use it, as text or JSON."""
+    """Matches the scripts that use it."""
     base: Feature | None = None
     """The feature whose absence also fails this one's trial."""
 
@@ -50,19 +50,15 @@ _CILIUM = "large UDP replies of pods under Cilium"
 TABLES = Feature(
     "inet tables", "nf_tables", "CONFIG_NF_TABLES_INET", _ALL, _trial(hook="route hook output"), r"\binet\b"
 )
-CT = Feature(
-    "ct", "nft_ct", "CONFIG_NFT_CT", _ALL, _trial("ct state new"), r'\bct (?!count)\w|"ct":|\bnotrack\b', TABLES
-)
-CT_MARK = Feature(
-    "ct mark", "", "CONFIG_NF_CONNTRACK_MARK", _ALL, _trial("ct mark 1"), r'\bct mark\b|"ct":\s*\{\s*"key": ?"mark"', CT
-)
+CT = Feature("ct", "nft_ct", "CONFIG_NFT_CT", _ALL, _trial("ct state new"), r"\bct (?!count)\w|\bnotrack\b", TABLES)
+CT_MARK = Feature("ct mark", "", "CONFIG_NF_CONNTRACK_MARK", _ALL, _trial("ct mark 1"), r"\bct mark\b", CT)
 CT_ZONE = Feature(
     "ct zone",
     "",
     "CONFIG_NF_CONNTRACK_ZONES",
     "session addresses, outbound traffic of pods, and tenants",
     _trial("ct zone set 1"),
-    r'\bct (original )?zone\b|"key": ?"zone"',
+    r"\bct (original )?zone\b",
     CT,
 )
 NAT_CHAINS = Feature(
@@ -71,7 +67,7 @@ NAT_CHAINS = Feature(
     "CONFIG_NFT_NAT",
     _ALL,
     _trial(hook="nat hook prerouting"),
-    r'\btype nat\b|"type": ?"nat"',
+    r"\btype nat\b",
     CT,
 )
 NAT = Feature(
@@ -80,7 +76,7 @@ NAT = Feature(
     "CONFIG_NFT_NAT",
     _ALL,
     _trial("dnat ip to 192.0.2.1", "nat hook prerouting"),
-    r'\b[sd]nat (ip6? )?to\b|"[sd]nat":',
+    r"\b[sd]nat (ip6? )?to\b",
     NAT_CHAINS,
 )
 MASQUERADE = Feature(
@@ -98,7 +94,7 @@ FIB = Feature(
     "CONFIG_NFT_FIB_INET",
     "exposures on a server; on a gateway, session addresses, --to gateway and --keep-client-address",
     _trial("fib daddr type local"),
-    r'\bfib [sd]addr\b|"fib":',
+    r"\bfib [sd]addr\b",
     TABLES,
 )
 COUNTER = Feature(
@@ -116,7 +112,7 @@ NAMED_COUNTER = Feature(
     "CONFIG_NFT_OBJREF",
     "forwarding checks, --limit, connection budgets",
     _trial("counter name named", declared="counter named { }"),
-    r'\bcounter name\b|"counter": ?"',
+    r"\bcounter name\b",
     COUNTER,
 )
 LIMIT = Feature(
@@ -125,7 +121,7 @@ LIMIT = Feature(
     "CONFIG_NFT_LIMIT",
     "forwarding checks, --limit with a rate, connection budgets",
     _trial("limit rate 1/second"),
-    r'\blimit rate\b|"limit":',
+    r"\blimit rate\b",
     TABLES,
 )
 CT_COUNT = Feature(
@@ -167,7 +163,7 @@ EGRESS_HOOK = Feature(
     "CONFIG_NETFILTER_EGRESS",
     _CILIUM,
     _netdev_trial("egress"),
-    r'\bhook egress\b|"hook": ?"egress"',
+    r"\bhook egress\b",
     NETDEV,
 )
 FWD = Feature(
@@ -176,7 +172,7 @@ FWD = Feature(
     "CONFIG_NFT_FWD_NETDEV",
     _CILIUM,
     _netdev_trial("ingress", 'fwd ip to 192.0.2.1 device "lo"'),
-    r'\bfwd (ip6? )?to\b|"fwd":',
+    r"\bfwd (ip6? )?to\b",
     NETDEV,
 )
 
@@ -187,7 +183,7 @@ FEATURES = (
 
 
 def used_by(script: str) -> tuple[Feature, ...]:
-    """Return the features that an nft script, as text or JSON, uses."""
+    """Return the features that an nft script uses."""
     return tuple(each for each in FEATURES if re.search(each.pattern, script))
 
 

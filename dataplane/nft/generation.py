@@ -7,8 +7,12 @@ mapped ports only while the tunnels have one that it knows. The plain group mean
 
 from collections.abc import Collection, Iterable, Sequence
 
-from dataplane.nft.matches import address, one_of
-from dataplane.nft.rules import chain, is_, meta, rules, ruleset_of
+from dataplane.nft.matches import (
+    any_tunnel,
+    by_family,
+)
+from dataplane.nft.rules import base_chain, ruleset_of
+from dataplane.nft.syntax import rule
 from dataplane.nft.tunnel_match import GROUP_BITS
 from fsm.numbers import DeviceGroup, Snat
 from fsm.overlap import span
@@ -30,11 +34,8 @@ def generation_rules(mappings: Sequence[PortMapping], interface_prefix: str, gro
 
     They are in a NAT chain, which only a connection's first packet passes.
     """
-    others = [is_(meta("oifgroup"), each, "!=") for each in sorted({DeviceGroup.TUNNELS, *groups})]
-    tunnel = is_(meta("oifname"), f"{interface_prefix}*")
-    listed = []
-    for version in (4, 6):
-        if targets := sorted({each.to for each in mappings if each.version == version}, key=span):
-            listed.append([tunnel, *others, is_(address(version, "daddr"), one_of(list(targets))), {"drop": None}])
-    base = chain("generation", "nat", "postrouting", Snat.GENERATION)
-    return ruleset_of([base], rules("generation", listed)) if listed else None
+    others = (f"oifgroup != {group}" for group in sorted({DeviceGroup.TUNNELS, *groups}))
+    outdated = rule(f"oifname {any_tunnel(interface_prefix)}", *others)
+    targets = by_family(sorted({each.to for each in mappings}, key=span))
+    drops = [f"{outdated} {ip} daddr {pools} drop" for ip, pools in targets.items()]
+    return ruleset_of(base_chain("generation", "nat", "postrouting", Snat.GENERATION, drops)) if drops else None

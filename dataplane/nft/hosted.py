@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from dataplane.conntrack.stale import PROTOCOL_NUMBERS
 from dataplane.nft.matches import family
+from dataplane.nft.syntax import address, quoted, transport
 from fsm.numbers import NftTable, Priority, Zone
 from fsm.overlap import aggregate
 from fsm.records.forwarding import Forward, format_ports
@@ -67,31 +68,32 @@ def script(ports: Sequence[HostedPort], direct: Sequence[str], lan: str, tunnels
 
 def _rules(port: HostedPort, direct: Sequence[str], lan: str, tunnels: str) -> Iterator[tuple[str, str]]:
     forward, span = port.forward, host_ports(port.forward)
-    version, protocol, ports = forward.version, forward.protocol, format_ports("", span[0], span[-1])
+    version, protocol, ports = forward.version, transport(forward.protocol), format_ports("", span[0], span[-1])
     ip, published = family(version), f"@published{version}"
+    host, next_hop = address(forward.to), address(port.next_hop)
     near = f"{{ {', '.join(each for each in aggregate(direct) if (':' in each) == (version == 6))} }}"
-    to_service = f"{ip} daddr {forward.to} {protocol} dport {ports}"
+    to_service = f"{ip} daddr {host} {protocol} dport {ports}"
     target = f"{ip} daddr . meta l4proto . th dport"
     # nft can parse a tracked port only after a match that tells it the IP version and the protocol.
-    service = f"ct original {ip} daddr {forward.to} ct original proto-dst {ports}"
+    service = f"ct original {ip} daddr {host} ct original proto-dst {ports}"
     replies = f"ct direction reply {ip} daddr != {near} ct protocol {PROTOCOL_NUMBERS[protocol]} {service}"
 
-    request = f'iifname "{lan}" {to_service} {ip} saddr != {near}'
+    request = f"iifname {quoted(lan)} {to_service} {ip} saddr != {near}"
     yield "arriving", f"{request} {target} != {published} {_TRANSIT}"
     if port.has_rule:
-        yield "answering", f"{protocol} sport {ports} rt {ip} nexthop {port.next_hop} {_TRANSIT}"
+        yield "answering", f"{protocol} sport {ports} rt {ip} nexthop {next_hop} {_TRANSIT}"
     else:
         clients = f"@clients{version}"
         yield "arriving", f"{request} update {clients} {{ {ip} saddr . meta l4proto . th sport . th dport }}"
         if not port.is_held:
             known = f"{ip} daddr . meta l4proto . th dport . th sport {clients}"
-            yield "answering", f"{ip} saddr {forward.to} {protocol} sport {ports} {known} {_TRANSIT}"
+            yield "answering", f"{ip} saddr {host} {protocol} sport {ports} {known} {_TRANSIT}"
     if protocol == "udp" and not port.is_held:
-        error = f"{ip} saddr {forward.to} {ip} daddr != {near} {_ABOUT_UDP_PORT[version]} {ports}"
+        error = f"{ip} saddr {host} {ip} daddr != {near} {_ABOUT_UDP_PORT[version]} {ports}"
         yield "answering", f"{error} {_TRANSIT}"
     for chain in ("own", "containers"):
         yield chain, f"{replies} meta mark set {port.mark:#x}"
-    yield "leaving", f"{replies} rt {ip} nexthop != {port.next_hop} drop"
+    yield "leaving", f"{replies} rt {ip} nexthop != {next_hop} drop"
 
     # The first packet that shows a container may have the wrong zone. Its retransmission has the right one.
     original = f"ct original {ip} daddr . meta l4proto . ct original proto-dst"
@@ -100,5 +102,5 @@ def _rules(port: HostedPort, direct: Sequence[str], lan: str, tunnels: str) -> I
     yield "forwarded", f"{translated} ct zone {Zone.TRANSIT} drop"
     yield "delivered", f'iifname != "lo" {to_service} ct state new delete {published} {{ {target} }}'
     # Until the agent has adapted a container's entries to a move, its packets would be answered with a reset.
-    yield "delivered", f'iifname "{tunnels}" {to_service} ct state established {target} {published} drop'
+    yield "delivered", f"iifname {quoted(tunnels)} {to_service} ct state established {target} {published} drop"
     yield "leaving", f"{translated} ct original {ip} saddr != {near} ct state new ct status snat drop"

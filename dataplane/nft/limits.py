@@ -15,6 +15,7 @@ from typing import NamedTuple
 from dataplane.nft import netlink, program
 from dataplane.nft.netlink import Attr, Message
 from dataplane.nft.owned import Content, OwnedTable
+from dataplane.nft.syntax import quoted
 from fsm.numbers import NftTable, Priority
 
 TABLE = f"inet {NftTable.LIMITS}"
@@ -84,7 +85,7 @@ class ConnectionLimits:
         return {limit: by_name.get(limit.name, 0) for limit in limits}
 
     def _new_table(self) -> list[str]:
-        first_packet = f'oifname "{self._device}" ct status & confirmed == 0'
+        first_packet = f"oifname {quoted(self._device)} ct status & confirmed == 0"
         return [
             program.removal(TABLE),
             f"add table {TABLE}",

@@ -5,7 +5,6 @@ checked through netlink. A set is named after its content, so it outlives rule c
 """
 
 import asyncio
-import json
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import closing
 from itertools import chain, cycle, zip_longest
@@ -15,7 +14,7 @@ from dataplane.nft import netlink
 from dataplane.nft.matches import family
 from dataplane.nft.netlink import Attr, Message
 from dataplane.nft.owned import OwnedTable
-from dataplane.nft.rules import FAMILY, Json
+from dataplane.nft.rules import FAMILY, Chain, ruleset_of
 from dataplane.nft.set_members import SetMembers
 from fsm.numbers import NftTable
 from fsm.records.address_lists import ADDRESS_BITS, Ranges
@@ -71,19 +70,17 @@ class ListTable:
             self._corrections += await asyncio.to_thread(self._fill, name, bounds, bits) and was_loaded
         self._checked[name] = intrusions
 
-    async def ensure_rules(self, build: Callable[[Collection[str]], list[Json]]) -> None:
+    async def ensure_rules(self, build: Callable[[Collection[str]], Sequence[Chain]]) -> None:
         """Atomically replace the chains and rules with those that `build` returns for the present sets."""
         async with self._lock:
-            sets, place = await self.sets(), {"family": FAMILY, "table": NftTable.LISTS}
-            commands = [{"add": {kind: body | place}} for each in build(sets) for kind, body in each.items()]
-            await self._table.ensure(json.dumps({"nftables": commands}), keep=sets)
+            sets = await self.sets()
+            await self._table.ensure(f"table {TABLE} {{\n{ruleset_of(*build(sets))}}}\n", keep=sets)
 
     async def retain_sets(self, names: Collection[str]) -> None:
         """Delete all other sets. No rule may use them."""
         self._checked = {name: count for name, count in self._checked.items() if name in names}
-        unused = ({"family": FAMILY, "table": NftTable.LISTS, "name": x} for x in await self.sets() if x not in names)
-        if commands := [{"delete": {"set": each}} for each in unused]:
-            await self._table.change(json.dumps({"nftables": commands}))
+        if unused := (await self.sets()).difference(names):
+            await self._table.change("".join(f"delete set {TABLE} {name}\n" for name in sorted(unused)))
 
     async def remove(self) -> None:
         async with self._lock:

@@ -1,72 +1,92 @@
-"""The nftables expressions that the rules for port forwarding, allow-lists and an edge's source NAT share."""
+"""The nftables matches and statements that several rule builders share. No I/O."""
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 
-from dataplane.nft.rules import Json, is_, meta, prefix_of
+from dataplane.nft.syntax import address, addresses, quoted, span, transport
 from fsm.records.forwarding import PortRule, merged
 from fsm.records.outbound import SourceNat
 
-_LOOPBACK = {4: "127.0.0.0/8", 6: "::1/128"}
+OPENING, NOT_OPENING = "tcp flags & (syn | ack) == syn", "tcp flags & (syn | ack) != syn"
+"""The TCP packets that open a connection, and the other TCP packets."""
+_LOOPBACK = {4: "127.0.0.0/8", 6: "::1"}
+_ALL_BITS = 0xFFFFFFFF
 
 
 def family(version: int) -> str:
     return "ip" if version == 4 else "ip6"
 
 
-def address(version: int, field: str) -> Json:
-    return {"payload": {"protocol": family(version), "field": field}}
+def family_of(prefix: str) -> str:
+    return "ip6" if ":" in prefix else "ip"
 
 
-def port(protocol: str, field: str) -> Json:
-    return {"payload": {"protocol": protocol, "field": field}}
+def by_family(prefixes: Iterable[str]) -> dict[str, str]:
+    """Return the operand that matches the `prefixes` of "ip", and that of "ip6", if there are any."""
+    same: dict[str, list[str]] = {"ip": [], "ip6": []}
+    for prefix in prefixes:
+        same[family_of(prefix)].append(prefix)
+    return {ip: addresses(listed) for ip, listed in same.items() if listed}
 
 
-def span(first: int, last: int) -> Json | int:
-    return first if first == last else {"range": [first, last]}
+def source(prefix: str) -> str:
+    return f"{family_of(prefix)} saddr {address(prefix)}"
 
 
-def one_of(values: Sequence[object]) -> object:
-    """Build the operand for any of `values`, which must not overlap."""
-    return values[0] if len(values) == 1 else {"set": list(values)}
+def destination(prefix: str) -> str:
+    return f"{family_of(prefix)} daddr {address(prefix)}"
 
 
-def ct_state(*states: str) -> Json:
-    return is_({"ct": {"key": "state"}}, list(states), "in")
+def source_ports(protocol: str, first: int, last: int) -> str:
+    return f"{transport(protocol)} sport {span(first, last)}"
 
 
-def syn(operator: str) -> Json:
-    """Match TCP packets that open a connection (`==`), or the other TCP packets (`!=`)."""
-    return is_({"&": [port("tcp", "flags"), {"|": ["syn", "ack"]}]}, "syn", operator)
+def destination_ports(protocol: str, first: int, last: int) -> str:
+    return f"{transport(protocol)} dport {span(first, last)}"
 
 
-def from_tunnel(interface_prefix: str) -> Json:
-    return is_(meta("iifname"), f"{interface_prefix}*")
+def masked(key: str, mask: int) -> str:
+    return key if mask == _ALL_BITS else f"{key} & {mask:#x}"
 
 
-def arrives_at(rule: PortRule) -> list[Json]:
+def set_bits(key: str, value: int, mask: int) -> str:
+    """Replace the bits of a mark that are under `mask`, and keep the others."""
+    if mask == _ALL_BITS:
+        return f"{key} set {value:#x}"
+    others = f"{key} & {~mask & _ALL_BITS:#x}"
+    return f"{key} set {others} | {value:#x}" if value else f"{key} set {others}"
+
+
+def nat(kind: str, to: str, port: str = "") -> str:
+    """Translate the source (`snat`) or the destination (`dnat`). `port` is a number, a range or an expression."""
+    ip, host = family_of(to), address(to)
+    if not port:
+        return f"{kind} {ip} to {host}"
+    return f"{kind} {ip} to {host if ip == 'ip' else f'[{host}]'}:{port}"
+
+
+def any_tunnel(interface_prefix: str) -> str:
+    return quoted(f"{interface_prefix}*")
+
+
+def arrives_at(rule: PortRule) -> str:
     """Match the packets that `rule` translates."""
-    ports, destination = (
-        is_(port(rule.protocol, "dport"), span(rule.port, rule.end_port)),
-        address(rule.version, "daddr"),
-    )
+    ports = destination_ports(rule.protocol, rule.port, rule.end_port)
     if rule.address:
-        return [is_(destination, rule.address), ports]
-    local = is_({"fib": {"result": "type", "flags": ["daddr"]}}, "local")
-    return [is_(destination, prefix_of(_LOOPBACK[rule.version]), "!="), ports, local]
+        return f"{destination(rule.address)} {ports}"
+    return f"{family(rule.version)} daddr != {_LOOPBACK[rule.version]} {ports} fib daddr type local"
 
 
-def not_hairpin(source_nat: Sequence[SourceNat], interface_prefix: str) -> Iterator[list[Json]]:
+def not_hairpin(source_nat: Sequence[SourceNat], interface_prefix: str) -> Iterator[str]:
     """Yield rules that accept what arrives through the tunnels, except the outbound connections in `source_nat`.
 
     BGP, BFD and replies to probes belong to the edge whatever is mapped.
     """
-    tunnel, accept = from_tunnel(interface_prefix), {"accept": None}
+    from_tunnel = f"iifname {any_tunnel(interface_prefix)}"
     if not source_nat:
-        yield [tunnel, accept]
+        yield f"{from_tunnel} accept"
         return
     for version in (4, 6):
-        prefixes = merged(tuple(each.source for each in source_nat if each.version == version))
-        if sources := [prefix_of(each) for each in prefixes]:
-            yield [tunnel, is_(address(version, "saddr"), one_of(sources), "!="), accept]
+        if sources := merged(tuple(each.source for each in source_nat if each.version == version)):
+            yield f"{from_tunnel} {family(version)} saddr != {addresses(sources)} accept"
         else:
-            yield [tunnel, is_(meta("nfproto"), f"ipv{version}"), accept]
+            yield f"{from_tunnel} meta nfproto ipv{version} accept"

@@ -10,16 +10,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_network
 
-from dataplane.nft.matches import one_of
+from dataplane.nft.matches import (
+    by_family,
+    nat,
+)
 from dataplane.nft.pod_outbound import NOT_ROUTED
-from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, rules, ruleset_of
+from dataplane.nft.rules import base_chain, ruleset_of
+from dataplane.nft.syntax import quoted
 from fsm.numbers import Priority, Snat
 from fsm.overlap import aggregate
 from fsm.records.outbound import INTERNAL_NETWORKS, SourceNat
 
-_ACCEPT: Json = {"accept": None}
-_DROP: list[Json] = [{"counter": None}, {"drop": None}]
-_REDIRECT = {"ip": ("icmp", "redirect"), "ip6": ("icmpv6", "nd-redirect")}
+_REDIRECT = {"ip": "icmp type redirect", "ip6": "icmpv6 type nd-redirect"}
 
 
 @dataclass(frozen=True)
@@ -39,60 +41,37 @@ def outbound_rules(pools: Sequence[OutboundPool], tunnels: Sequence[str], mask: 
     sources = [each for pool in pools for each in pool.sources]
     if not sources:
         return None
-    listed = list(_by_family(each.source for each in sources))
-    into_tunnel = [is_(meta("oifname"), tunnel) for tunnel in tunnels]
+    listed = by_family(aggregate(each.source for each in sources))
+    into_tunnel = [f"oifname {quoted(tunnel)}" for tunnel in tunnels]
+    guard = [f"{match} accept" for match in into_tunnel]
     # A reply to a connection that did not come through a tunnel is no outbound traffic.
-    other_reply = [is_({"ct": {"key": "direction"}}, "reply"), is_({"&": [{"ct": {"key": "mark"}}, mask]}, 0), _ACCEPT]
-    guard = [*([match, _ACCEPT] for match in into_tunnel), other_reply, *(x for pool in pools for x in _guard(pool))]
+    guard.append(f"ct direction reply ct mark & {mask:#x} == 0 accept")
+    guard += (drop for pool in pools for drop in _guard(pool))
+    redirects = [f"{ip} daddr {operand} {_REDIRECT[ip]} counter drop" for ip, operand in listed.items()]
+    translations = [f"{match} {translation}" for match in into_tunnel for translation in _translations(sources)]
+    leaks = [f"{match} {ip} saddr {operand} counter drop" for match in into_tunnel for ip, operand in listed.items()]
     return ruleset_of(
-        [
-            chain("outbound_guard", "filter", "forward", Priority.FILTER),
-            chain("outbound_redirects", "filter", "output", Priority.FILTER),
-            chain("outbound", "nat", "postrouting", Snat.OUTBOUND),
-            chain("outbound_last", "filter", "postrouting", Priority.GUARDS),
-        ],
-        [
-            *rules("outbound_guard", guard),
-            *rules("outbound_redirects", [_no_redirects(family, operand) for family, operand in listed]),
-            *rules("outbound", [[match, *rule] for match in into_tunnel for rule in _translations(sources)]),
-            *rules(
-                "outbound_last", [[x, _in(f, "saddr", operand), *_DROP] for x in into_tunnel for f, operand in listed]
-            ),
-        ],
+        base_chain("outbound_guard", "filter", "forward", Priority.FILTER, guard),
+        base_chain("outbound_redirects", "filter", "output", Priority.FILTER, redirects),
+        base_chain("outbound", "nat", "postrouting", Snat.OUTBOUND, translations),
+        base_chain("outbound_last", "filter", "postrouting", Priority.GUARDS, leaks),
     )
 
 
-def _translations(sources: Iterable[SourceNat]) -> Iterator[list[Json]]:
+def _translations(sources: Iterable[SourceNat]) -> Iterator[str]:
     groups: dict[tuple[int, str], list[str]] = {}
     for each in sources:
         groups.setdefault((ip_network(each.source).prefixlen, each.to), []).append(each.source)
-    for (_, address), prefixes in sorted(groups.items(), key=lambda item: -item[0][0]):
-        for family, operand in _by_family(prefixes):
-            yield [_in(family, "saddr", operand), {"snat": {"family": family, "addr": address}}]
+    for (_, to), prefixes in sorted(groups.items(), key=lambda item: -item[0][0]):
+        for ip, operand in by_family(aggregate(prefixes)).items():
+            yield f"{ip} saddr {operand} {nat('snat', to)}"
 
 
-def _guard(pool: OutboundPool) -> Iterator[list[Json]]:
-    internal = dict(_by_family((*INTERNAL_NETWORKS, *NOT_ROUTED, *pool.excluded)))
-    next_hops = dict(_by_family(pool.next_hops))
-    for family, operand in _by_family(each.source for each in pool.sources):
-        leaving = [_in(family, "saddr", operand), _in(family, "daddr", internal[family], "!=")]
-        if family in next_hops:  # a pod of this gateway on its way to the pool's owner
-            leaving.append(is_({"rt": {"key": "nexthop", "family": family}}, next_hops[family], "!="))
-        yield [*leaving, *_DROP]
-
-
-def _no_redirects(family: str, sources: object) -> list[Json]:
-    protocol, kind = _REDIRECT[family]
-    return [_in(family, "daddr", sources), is_({"payload": {"protocol": protocol, "field": "type"}}, kind), *_DROP]
-
-
-def _by_family(prefixes: Iterable[str]) -> Iterator[tuple[str, object]]:
-    """Yield ("ip" or "ip6", the operand that matches that family's prefixes)."""
-    merged = aggregate(prefixes)
-    for family in ("ip", "ip6"):
-        if operands := [prefix_of(each) for each in merged if (":" in each) == (family == "ip6")]:
-            yield family, one_of(operands)
-
-
-def _in(family: str, side: str, operand: object, operator: str = "==") -> Json:
-    return is_({"payload": {"protocol": family, "field": side}}, operand, operator)
+def _guard(pool: OutboundPool) -> Iterator[str]:
+    internal = by_family(aggregate((*INTERNAL_NETWORKS, *NOT_ROUTED, *pool.excluded)))
+    next_hops = by_family(aggregate(pool.next_hops))
+    for ip, operand in by_family(aggregate(each.source for each in pool.sources)).items():
+        leaving = f"{ip} saddr {operand} {ip} daddr != {internal[ip]}"
+        if ip in next_hops:  # a pod of this gateway on its way to the pool's owner
+            leaving += f" rt {ip} nexthop != {next_hops[ip]}"
+        yield f"{leaving} counter drop"

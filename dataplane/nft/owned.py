@@ -1,12 +1,11 @@
 """The owner of bgplb's nftables tables: it alone loads them, and knows whether the kernel still has them.
 
-A feature declares a table as an nft script, in text or JSON. After each load the owner reads the table back through
-netlink and remembers that. The reading includes the handles, which the kernel never reuses, and leaves out what packets
-change. So a flush, an edit and a restored copy all differ from it, however nft's versions would print them.
+A feature declares a table as an nft script. After each load the owner reads the table back through netlink and
+remembers that. The reading includes the handles, which the kernel never reuses, and leaves out what packets change. So
+a flush, an edit and a restored copy all differ from it, however nft's versions would print them.
 """
 
 import asyncio
-import json
 import threading
 import weakref
 from collections import deque
@@ -347,19 +346,12 @@ def _events(namespace: str | None) -> Iterator[socket]:
 
 def _cleared(table: str, content: Content, keep: Collection[str], script: str) -> str:
     """Return `script` after the commands that leave nothing in the table but the sets and counters to `keep`."""
-    family, name = table.split()
     steps = [(verb, "table", "") for verb in (("add", "flush") if keep else ("add", "delete", "add"))]
     if keep:
         steps += [("delete", "set", each) for each in content.sets if each not in keep]
         steps += [("delete", "chain", each) for each in content.chains]
         steps += [("delete", "counter", each) for each in content.counters if each not in keep]
-    if not script.startswith("{"):
-        return "".join(f"{verb} {kind} {table} {each}\n" for verb, kind, each in steps) + script
-    commands = [
-        {verb: {kind: {"family": family, **({"table": name, "name": each} if each else {"name": name})}}}
-        for verb, kind, each in steps
-    ]
-    return json.dumps({"nftables": [*commands, *json.loads(script)["nftables"]]})
+    return "".join(f"{verb} {kind} {table} {each}\n" for verb, kind, each in steps) + script
 
 
 def _read(table: str, namespace: str | None, large_sets: bool) -> Content:

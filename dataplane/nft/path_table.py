@@ -23,7 +23,9 @@ from dataplane.host.namespace import in_namespace
 from dataplane.netlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.nft import clients, netlink, program
 from dataplane.nft.clients import MAX_PORTS, expiring_elements
+from dataplane.nft.matches import any_tunnel
 from dataplane.nft.owned import OwnedTable
+from dataplane.nft.syntax import quoted
 from dataplane.nft.tunnel_match import tunnel_match
 from fsm.numbers import Dnat, NftTable, Priority
 
@@ -93,9 +95,10 @@ def for_edge(prefix: str, *, tracked: bool, group: int) -> PathTable:
 def for_gateway(prefix: str, probe_device: str, mask: int, marks: Iterable[int], group: int) -> PathTable:
     """Return a gateway's table. Probes and service checks, which cross `probe_device`, are not counted."""
     inward, outward = (tunnel_match(side, f"{prefix}e*", group) for side in "io")
-    from_probe, to_probe = (f'{side}ifname "{probe_device}" return' for side in "io")
+    probe = quoted(probe_device)
+    from_probe, to_probe = (f"{side}ifname {probe} return" for side in "io")
     reply = f"{_SYN_ACK} ct direction reply ct mark & {mask} == {{ {', '.join(map(str, marks))} }}"
-    bypass = f'{reply} oifname != "{prefix}*" iifname != "{probe_device}" update @links {{ oifname }}'
+    bypass = f"{reply} oifname != {any_tunnel(prefix)} iifname != {probe} update @links {{ oifname }}"
     # The replies to a request that has lost its connection mark cannot be recognised, so the request is counted.
     unmarked = f"ct direction original ct mark & {mask} == 0 jump unmarked"
     # The NAT has already given the reply the pool's address. The forward hook sees requests with the service's.
@@ -113,7 +116,7 @@ def for_gateway(prefix: str, probe_device: str, mask: int, marks: Iterable[int],
         ),
         _chain("unmarked", _count("unmarked", verdict="return")),
         _chain("probed", _count("probed")),
-        _chain("request_out", [unmarked, f'oifname "{probe_device}" goto probed', *_count("requests_out")]),
+        _chain("request_out", [unmarked, f"oifname {probe} goto probed", *_count("requests_out")]),
         _chain("reply_out", [from_probe, *replies_out]),
         _errors(),
         _arrivals(inward),

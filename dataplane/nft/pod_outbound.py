@@ -9,8 +9,13 @@
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from dataplane.nft.matches import ct_state, one_of
-from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, regular_chains, rules, ruleset_of
+from dataplane.nft.matches import (
+    by_family,
+    family_of,
+    set_bits,
+)
+from dataplane.nft.rules import Chain, base_chain, ruleset_of
+from dataplane.nft.syntax import address, addresses, quoted
 from fsm.numbers import Priority, Snat, Zone
 from fsm.overlap import aggregate
 from fsm.records.outbound import INTERNAL_NETWORKS
@@ -20,9 +25,6 @@ NOT_ROUTED = ("224.0.0.0/3", "fe80::/10", "ff00::/8")
 """Multicast, broadcast and link-local destinations. With br_netfilter, a pod bridge passes them to these hooks."""
 NO_HOPS = ("0.0.0.0", "::")
 """The `next_hop` of pods in an IP version that their pool lacks."""
-_ACCEPT: Json = {"accept": None}
-_DROP: list[Json] = [{"counter": None}, {"drop": None}]
-_ORIGINAL = is_({"ct": {"key": "direction"}}, "original")
 
 
 @dataclass(frozen=True)
@@ -39,6 +41,11 @@ class PodGroup:
     def is_refused(self) -> bool:
         """Whether the pods get no way to the internet. They keep the node's specific routes, such as to other pods."""
         return self.next_hop in NO_HOPS
+
+    @property
+    def ip(self) -> str:
+        """nft's name for the IP version."""
+        return family_of(self.next_hop)
 
     @property
     def usual_route(self) -> list[str]:
@@ -59,104 +66,70 @@ def pod_rules(groups: Sequence[PodGroup], mask: int, pool_prefixes: Sequence[str
     routed = [group for group in steered if not group.held]
     zones = [_zone(group, pool_prefixes) for group in routed] if pool_prefixes is not None else []
     clashes = [_clash(group) for group in steered] if pool_prefixes is not None else []
+    marks = [mark for group in groups for mark in _marks(group, mask)]
+    guards = [*clashes, *(drop for group in steered for drop in _guard(group))]
     return ruleset_of(
-        [
-            chain("pods_zone", "filter", "prerouting", Priority.ZONES),
-            chain("pods_mark", "filter", "prerouting", Priority.AFTER_DNAT),
-            chain("pods_nat", "nat", "postrouting", Snat.KEEP_SOURCE),
-            chain("pods_guard", "filter", "postrouting", Priority.GUARDS),
-        ],
-        [
-            *rules("pods_zone", zones),
-            *rules("pods_mark", [rule for group in groups for rule in _marks(group, mask)]),
-            *rules("pods_nat", map(_keep_source, routed)),
-            *rules("pods_guard", [*clashes, *(rule for group in steered for rule in _guard(group))]),
-        ],
+        base_chain("pods_zone", "filter", "prerouting", Priority.ZONES, zones),
+        base_chain("pods_mark", "filter", "prerouting", Priority.AFTER_DNAT, marks),
+        base_chain("pods_nat", "nat", "postrouting", Snat.KEEP_SOURCE, [_keep_source(group) for group in routed]),
+        base_chain("pods_guard", "filter", "postrouting", Priority.GUARDS, guards),
     )
 
 
-def _zone(group: PodGroup, pool_prefixes: Sequence[str]) -> list[Json]:
+def _zone(group: PodGroup, pool_prefixes: Sequence[str]) -> str:
     """In the default zone, the replica would translate the packet before it has reached the owner.
 
     kube-proxy delivers pool addresses inside the cluster, so connections to them must not change zones in a move.
     """
     inside = _of_version(group.next_hop, (*group.usual_route, *pool_prefixes))
-    zone = {"mangle": {"key": {"ct": {"key": "zone", "dir": "original"}}, "value": POD_ZONE}}
-    return [_from_pods(group), _among(_field(group, "daddr"), inside, "!="), zone]
+    return f"{_from_pods(group)} {group.ip} daddr != {addresses(inside)} ct original zone set {POD_ZONE}"
 
 
-def _marks(group: PodGroup, mask: int) -> Iterator[list[Json]]:
-    outbound, usual = ({"mangle": {"key": meta("mark"), "value": _merged(x, mask)}} for x in pod_marks(mask))
-    yield [_from_pods(group), _ORIGINAL, _to_internet(group), outbound, _ACCEPT]
+def _marks(group: PodGroup, mask: int) -> Iterator[str]:
+    outbound, usual = (set_bits("meta mark", mark, mask) for mark in pod_marks(mask))
+    yield f"{_from_pods(group)} ct direction original {_to_internet(group)} {outbound} accept"
     # A reply to a client of a pool already has its edge's mark.
-    unmarked = [_from_pods(group), is_({"&": [meta("mark"), mask]}, 0)]
-    yield [*unmarked, is_({"ct": {"key": "direction"}}, "reply"), usual]
+    unmarked = f"{_from_pods(group)} meta mark & {mask:#x} == 0"
+    yield f"{unmarked} ct direction reply {usual}"
     if excluded := _of_version(group.next_hop, group.excluded):
-        yield [*unmarked, _among(_field(group, "daddr"), excluded), usual]
+        yield f"{unmarked} {group.ip} daddr {addresses(excluded)} {usual}"
 
 
-def _keep_source(group: PodGroup) -> list[Json]:
-    unchanged = {"snat": {"family": _family(group), "addr": _field(group, "saddr")}}
-    return [_from_pods(group), _to_internet(group), unchanged]
+def _keep_source(group: PodGroup) -> str:
+    return f"{_from_pods(group)} {_to_internet(group)} snat {group.ip} to {group.ip} saddr"
 
 
-def _guard(group: PodGroup) -> Iterator[list[Json]]:
-    outbound = [_ORIGINAL, _to_internet(group), _among(_original(group, "saddr"), group.addresses)]
-    next_hop = {"rt": {"key": "nexthop", "family": _family(group)}}
+def _guard(group: PodGroup) -> Iterator[str]:
+    ip, pods, next_hop = group.ip, addresses(group.addresses), address(group.next_hop)
+    outbound = f"ct direction original {_to_internet(group)} ct original {ip} saddr {pods}"
     if group.held:  # the route and this table change one after the other, and the CNI plugin would masquerade
-        yield [*outbound, is_(next_hop, group.next_hop), *_DROP]
+        yield f"{outbound} rt {ip} nexthop {next_hop} counter drop"
         return
-    yield [*outbound, _among(_field(group, "saddr"), group.addresses, "!="), *_DROP]
-    yield [*outbound, is_(next_hop, group.next_hop, "!="), *_DROP]
-    untracked = ct_state("invalid", "untracked")
-    yield [_from_pods(group), _to_internet(group), untracked, *_DROP]
+    yield f"{outbound} {ip} saddr != {pods} counter drop"
+    yield f"{outbound} rt {ip} nexthop != {next_hop} counter drop"
+    yield f"{_from_pods(group)} {_to_internet(group)} ct state invalid,untracked counter drop"
 
 
-def _clash(group: PodGroup) -> list[Json]:
+def _clash(group: PodGroup) -> str:
     """Drop a packet from the internet that the kernel has given another port, because it looks like a new connection.
 
     That happens just after a pool has left, until the agent has copied the entries into `POD_ZONE`.
     """
-    return [
-        _among(_field(group, "daddr"), group.addresses),
-        _among(_field(group, "saddr"), group.usual_route, "!="),
-        is_({"ct": {"key": "state"}}, "new", "in"),
-        is_({"ct": {"key": "status"}}, "snat", "in"),
-        _among(_original(group, "daddr"), group.addresses),
-        *_DROP,
-    ]
-
-
-def _merged(mark: int, mask: int) -> Json:
-    return {"|": [{"&": [meta("mark"), 0xFFFF_FFFF & ~mask | mark]}, mark]}
+    ip, pods = group.ip, addresses(group.addresses)
+    from_internet = f"{ip} daddr {pods} {ip} saddr != {addresses(group.usual_route)}"
+    return f"{from_internet} ct state new ct status snat ct original {ip} daddr {pods} counter drop"
 
 
 def _of_version(like: str, prefixes: Iterable[str]) -> list[str]:
     return [each for each in aggregate(prefixes) if (":" in each) == (":" in like)]
 
 
-def _family(group: PodGroup) -> str:
-    return "ip6" if ":" in group.next_hop else "ip"
+def _from_pods(group: PodGroup) -> str:
+    return f"{group.ip} saddr {addresses(group.addresses)}"
 
 
-def _field(group: PodGroup, name: str) -> Json:
-    return {"payload": {"protocol": _family(group), "field": name}}
-
-
-def _original(group: PodGroup, name: str) -> Json:
-    return {"ct": {"key": f"{_family(group)} {name}", "dir": "original"}}
-
-
-def _among(key: Json, prefixes: Sequence[str], operator: str = "==") -> Json:
-    return is_(key, one_of([prefix_of(each) for each in prefixes]), operator)
-
-
-def _from_pods(group: PodGroup) -> Json:
-    return _among(_field(group, "saddr"), group.addresses)
-
-
-def _to_internet(group: PodGroup) -> Json:
-    return _among(_field(group, "daddr"), group.usual_route, "!=")
+def _to_internet(group: PodGroup) -> str:
+    return f"{group.ip} daddr != {addresses(group.usual_route)}"
 
 
 POD_DEVICES = ("cni0", "cbr0", "kube-bridge", "cali*", "veth*")
@@ -179,24 +152,18 @@ def hold_rules(hold: Hold | None) -> str | None:
     """
     if hold is None:
         return None
-    reply = [is_({"ct": {"key": "direction"}}, "reply"), {"accept": None}]
-    from_pods = [[is_(meta("iifname"), device), {"goto": {"target": "pods_held"}}] for device in POD_DEVICES]
+    from_pods = (f"iifname {quoted(device)} goto pods_held" for device in POD_DEVICES)
     return ruleset_of(
-        [chain("pods_hold", "filter", "forward", Priority.FILTER), *regular_chains("pods_held")],
-        [*rules("pods_hold", [reply, *from_pods]), *rules("pods_held", _drops(hold))],
+        base_chain("pods_hold", "filter", "forward", Priority.FILTER, ["ct direction reply accept", *from_pods]),
+        Chain("pods_held", list(_drops(hold))),
     )
 
 
-def _drops(hold: Hold) -> Iterator[list[Json]]:
-    for family in ("ip", "ip6"):
-        to_internet = _among_family(family, "daddr", frozenset((*INTERNAL_NETWORKS, *NOT_ROUTED)), "!=")
-        if waiting := _among_family(family, "saddr", hold.waiting, "=="):
-            yield [*waiting, *to_internet, *_DROP]
+def _drops(hold: Hold) -> Iterator[str]:
+    waiting, known = by_family(aggregate(hold.waiting)), by_family(aggregate(hold.known or ()))
+    for ip, internal in by_family(aggregate((*INTERNAL_NETWORKS, *NOT_ROUTED))).items():
+        drop = f"{ip} daddr != {internal} counter drop"
+        if ip in waiting:
+            yield f"{ip} saddr {waiting[ip]} {drop}"
         if hold.known is not None:
-            yield [*_among_family(family, "saddr", hold.known, "!="), *to_internet, *_DROP]
-
-
-def _among_family(family: str, field: str, prefixes: frozenset[str], operator: str) -> list[Json]:
-    """Build the match for those of `prefixes` that are of this family; none if there is none."""
-    listed = [prefix_of(each) for each in aggregate(prefixes) if (":" in each) == (family == "ip6")]
-    return [is_({"payload": {"protocol": family, "field": field}}, one_of(listed), operator)] if listed else []
+            yield f"{ip} saddr != {known[ip]} {drop}" if ip in known else drop

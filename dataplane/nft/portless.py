@@ -13,6 +13,7 @@ from dataplane.netlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.nft import program
 from dataplane.nft.clients import expiring_elements
 from dataplane.nft.owned import OwnedTable
+from dataplane.nft.syntax import quoted
 from fsm.numbers import NftTable, Snat
 
 TABLE = f"inet {NftTable.PORTLESS}"
@@ -42,7 +43,8 @@ def script(devices: Collection[str]) -> str:
     for ip in _FAMILIES:
         flow = f"{ip} saddr . {ip} daddr . meta l4proto"
         lines.append(f"set first_{ip} {{ typeof ct zone . {flow}; {options} }}")
-        rules += (f'oifname "{each}" update @first_{ip} {{ ct original zone . {flow} }}' for each in sorted(devices))
+        record = f"update @first_{ip} {{ ct original zone . {flow} }}"
+        rules += (f"oifname {quoted(device)} {record}" for device in sorted(devices))
     return "\n".join([program.removal(TABLE), *lines, "chain first {", *rules, "}", "}\n"])
 
 

@@ -42,9 +42,8 @@ def removal(table: str) -> str:
 async def load(
     table: str, script: str, namespace: str | None = None, deadline_s: float = 5.0, *, check: bool = False
 ) -> None:
-    """Run `script`, which is text or JSON and changes only `table`, as one transaction. With `check`, only try it."""
-    is_json = script.startswith("{")
-    options = [*(["-j"] if is_json else []), *(["--check"] if check else [])]
+    """Run `script`, which changes only `table`, as one transaction. With `check`, only try it."""
+    options = ["--check"] if check else []
     nft = partial(run, "nft", *options, namespace=namespace, deadline_s=deadline_s)
 
     async def confined(unreadable: set[str]) -> str:
@@ -55,19 +54,15 @@ async def load(
         if script == removal(table):
             return ""
         # If the last command lists a table, nft reads only that table for the whole transaction.
-        if not is_json:
-            return await nft("--terse", "-f", "-", stdin=f"{script}\nlist table {table}\n")
-        last = {"list": {"table": dict(zip(("family", "name"), table.split(), strict=True))}}
-        return await nft("--terse", "-f", "-", stdin=json.dumps({"nftables": [*json.loads(script)["nftables"], last]}))
+        return await nft("--terse", "-f", "-", stdin=f"{script}\nlist table {table}\n")
 
     await _with_fallback(partial(nft, "-f", "-", stdin=script), confined, namespace)
 
 
 async def accepts(commands: str, namespace: str | None) -> bool:
-    """Whether nft and the kernel accept these commands, which are text or JSON. Nothing is changed."""
-    options = ["-j"] if commands.startswith("{") else []
+    """Whether nft and the kernel accept these commands. Nothing is changed."""
     try:
-        await run("nft", *options, "--check", "-f", "-", stdin=commands, namespace=namespace)
+        await run("nft", "--check", "-f", "-", stdin=commands, namespace=namespace)
     except ProgramKilled:
         raise
     except KernelRefused as error:

@@ -5,8 +5,11 @@ Such a plugin translates a Service's address before netfilter, so these rules se
 
 from collections.abc import Iterable, Sequence
 
-from dataplane.nft.matches import address, one_of, port
-from dataplane.nft.rules import Json, chain, is_, meta, rules, ruleset_of
+from dataplane.nft.matches import (
+    destination,
+)
+from dataplane.nft.rules import base_chain, ruleset_of
+from dataplane.nft.syntax import interfaces, one_of, quoted, transport
 from fsm.numbers import Snat
 from fsm.records.cluster import Backend, Replacement
 
@@ -15,31 +18,27 @@ _SEEN, _NOT_A_SERVICE, _UNKNOWN_FLOW = 0x0100_0000, 0x0010_0000, 0x0400_0000
 _CILIUM_POD_DEVICES = ("cilium_host", "lxc*")
 
 
-def translated_requests(plugin: str) -> list[list[Json]]:
+def translated_requests(plugin: str) -> list[str]:
     """Return alternative matches for the requests that `plugin` may have translated to a pod.
 
     They also match some requests that were sent straight to a pod, but none to the LAN or to this host.
     """
-    ports = is_(meta("l4proto"), one_of(["tcp", "udp", "sctp"]))
+    with_ports = "meta l4proto { tcp, udp, sctp }"
     if plugin == Replacement.CALICO:
-        marked = is_({"&": [meta("mark"), _SEEN | _NOT_A_SERVICE | _UNKNOWN_FLOW]}, _SEEN)
-        return [[ports, marked, is_(_route("type"), "unicast")]]
+        marked = f"meta mark & {_SEEN | _NOT_A_SERVICE | _UNKNOWN_FLOW:#x} == {_SEEN:#x}"
+        return [f"{with_ports} {marked} fib daddr type unicast"]
     if plugin == Replacement.CILIUM:
-        return [[ports, is_(_route("oifname"), device)] for device in _CILIUM_POD_DEVICES]
+        return [f"{with_ports} fib daddr oifname {quoted(device)}" for device in _CILIUM_POD_DEVICES]
     return []
 
 
-def host_requests(backends: Iterable[Backend]) -> list[list[Json]]:
+def host_requests(backends: Iterable[Backend]) -> list[str]:
     """Return alternative matches for the requests that a plugin has translated to `hostNetwork` pods on this host."""
     ports: dict[tuple[str, str], set[int]] = {}
     for each in backends:
         ports.setdefault((each.address, each.protocol), set()).add(each.port)
     return [
-        [
-            is_(address(6 if ":" in to else 4, "daddr"), to),
-            is_(port(protocol, "dport"), one_of(sorted(numbers))),
-            is_(_route("type"), "local"),
-        ]
+        f"{destination(to)} {transport(protocol)} dport {one_of(sorted(numbers))} fib daddr type local"
         for (to, protocol), numbers in ports.items()
     ]
 
@@ -50,15 +49,8 @@ def masquerading(plugin: str, tunnels: Sequence[str], probe_device: str) -> str:
     Both plugins translate a health check within connect(), and masquerade nothing. Calico also leaves out the source
     NAT of clients on a layer 3 device, and routes a local pod's replies to them past the policy rules.
     """
-    sources = [[is_(meta("iifname"), probe_device)]]
+    sources = [f"iifname {quoted(probe_device)}"]
     if plugin == Replacement.CALICO and tunnels:
-        sources += ([is_(meta("iifname"), one_of(sorted(tunnels))), *each] for each in translated_requests(plugin))
-    by_netfilter: list[Json] = [is_({"ct": {"key": "status"}}, "dnat", "in"), {"accept": None}]
-    bodies = [by_netfilter, *([*source, {"masquerade": None}] for source in sources)]
-    return ruleset_of(
-        [chain("replacement", "nat", "postrouting", Snat.PROXY_REPLACEMENT)], rules("replacement", bodies)
-    )
-
-
-def _route(result: str) -> Json:
-    return {"fib": {"result": result, "flags": ["daddr"]}}
+        sources += (f"iifname {interfaces(tunnels)} {request}" for request in translated_requests(plugin))
+    rules = ["ct status dnat accept", *(f"{match} masquerade" for match in sources)]
+    return ruleset_of(base_chain("replacement", "nat", "postrouting", Snat.PROXY_REPLACEMENT, rules))

@@ -17,18 +17,21 @@ from typing import NamedTuple
 from dataplane.errors import KernelRefused
 from dataplane.nft import netlink
 from dataplane.nft.clients import expiring_elements
-from dataplane.nft.matches import address, family, one_of, syn
+from dataplane.nft.matches import (
+    NOT_OPENING,
+    by_family,
+    family,
+)
 from dataplane.nft.owned import OwnedTable
-from dataplane.nft.rules import Json, chain, is_, last_chain, meta, prefix_of, regular_chains, rules, ruleset_of
+from dataplane.nft.rules import Chain, base_chain, last_chain, ruleset_of
+from dataplane.nft.syntax import address, one_of, quoted
 from fsm.numbers import NftTable, Priority
 from fsm.overlap import aggregate
 from fsm.records.outbound import INTERNAL_NETWORKS
 
 DEAD_END = {4: "169.254.77.63", 6: "fe80::77:63"}
 """Next hops that no host has. They are link-local, so a router with proxy ARP must not answer either (RFC 3927)."""
-_ACCEPT: Json = {"accept": None}
-_DROP: Json = {"drop": None}
-_RELEASE: Json = {"goto": {"target": "guard_release"}}
+_TO_INTERNET = {ip: f"{ip} daddr != {internal}" for ip, internal in by_family(aggregate(INTERNAL_NETWORKS)).items()}
 
 
 def reply_guard_rules(
@@ -43,62 +46,32 @@ def reply_guard_rules(
 
     `hosts` have exposed services, and `tunnels` is the pattern of the tunnels' names.
     """
-    at_dead_end = [is_({"rt": {"key": "nexthop", "family": family(v)}}, DEAD_END[v]) for v in sorted(versions)]
+    at_dead_end = [f"rt {family(version)} nexthop {DEAD_END[version]}" for version in sorted(versions)]
+    own = [f"{match} goto guard_release" for match in at_dead_end]
     from_hosts = [
-        [is_(meta("mark"), 0), is_(address(version, "saddr"), operand), _to_internet(version), _RELEASE]
-        for version, operand in _by_version(hosts)
+        f"meta mark 0 {ip} saddr {operand} {_TO_INTERNET[ip]} goto guard_release"
+        for ip, operand in by_family(aggregate(hosts)).items()
     ]
-    release = [
-        [_state("invalid"), _ACCEPT],
-        [_state("new"), syn("!="), _ACCEPT],
-        [{"mangle": {"key": meta("mark"), "value": usual_mark}}],
-    ]
-    return ruleset_of(
-        [
-            chain("guard_own", "route", "output", Priority.REPLY_GUARD),
-            *([chain("guard_hosts", "filter", "prerouting", Priority.REPLY_GUARD)] if from_hosts else []),
-            last_chain(),
-            *regular_chains("guard_release", "guard_astray"),
-        ],
-        [
-            *rules("guard_own", [[match, _RELEASE] for match in at_dead_end]),
-            *rules("guard_hosts", from_hosts),
-            *rules("postrouting", [[match, _DROP] for match in at_dead_end]),
-            *_astray(edge_marks, tunnels, mask),
-            *rules("guard_release", release),
-        ],
-    )
+    release = ["ct state invalid accept", f"ct state new {NOT_OPENING} accept", f"meta mark set {usual_mark:#x}"]
+    chains = [base_chain("guard_own", "route", "output", Priority.REPLY_GUARD, own)]
+    if from_hosts:
+        chains.append(base_chain("guard_hosts", "filter", "prerouting", Priority.REPLY_GUARD, from_hosts))
+    last = last_chain([*(f"{match} drop" for match in at_dead_end), *_to_astray(edge_marks, tunnels)])
+    return ruleset_of(*chains, last, Chain("guard_release", release), _astray(edge_marks, mask))
 
 
 def astray_rules(edge_marks: Collection[int], tunnels: str, mask: int) -> str:
     """Render only the rules for a missing tunnel, for a gateway whose services another program selects."""
-    return ruleset_of([last_chain(), *regular_chains("guard_astray")], _astray(edge_marks, tunnels, mask))
+    return ruleset_of(last_chain(_to_astray(edge_marks, tunnels)), _astray(edge_marks, mask))
 
 
-def _astray(edge_marks: Collection[int], tunnels: str, mask: int) -> list[Json]:
-    if not edge_marks:
-        return []
-    elsewhere = [is_({"ct": {"key": "direction"}}, "reply"), is_(meta("oifname"), tunnels, "!=")]
-    of_an_edge = is_({"&": [{"ct": {"key": "mark"}}, mask]}, one_of(sorted(edge_marks)))
-    return [
-        *rules("postrouting", [[*elsewhere, {"jump": {"target": "guard_astray"}}]]),
-        *rules("guard_astray", [[of_an_edge, _to_internet(version), _DROP] for version in DEAD_END]),
-    ]
+def _to_astray(edge_marks: Collection[int], tunnels: str) -> list[str]:
+    return [f"ct direction reply oifname != {quoted(tunnels)} jump guard_astray"] if edge_marks else []
 
 
-def _state(name: str) -> Json:
-    return is_({"ct": {"key": "state"}}, name, "in")
-
-
-def _to_internet(version: int) -> Json:
-    return is_(address(version, "daddr"), dict(_by_version(INTERNAL_NETWORKS))[version], "!=")
-
-
-def _by_version(prefixes: Iterable[str]) -> Iterator[tuple[int, object]]:
-    merged = aggregate(prefixes)
-    for version in (4, 6):
-        if operands := [prefix_of(each) for each in merged if (":" in each) == (version == 6)]:
-            yield version, one_of(operands)
+def _astray(edge_marks: Collection[int], mask: int) -> Chain:
+    of_an_edge = f"ct mark & {mask:#x} == {one_of(map(hex, sorted(edge_marks)))}"
+    return Chain("guard_astray", [f"{of_an_edge} {match} drop" for match in _TO_INTERNET.values() if edge_marks])
 
 
 _CLIENTS_TABLE = f"inet {NftTable.REPLIES}"
@@ -176,7 +149,7 @@ class TunnelClients:
 
     def _guard(self, mask: int, *, prolongs: bool) -> Iterator[str]:
         yield f"chain leaving {{ type filter hook postrouting priority {Priority.BEFORE_SNAT};"
-        yield f'oifname "{self._tunnels}" accept'
+        yield f"oifname {quoted(self._tunnels)} accept"
         yield f"ct direction reply ct mark & {mask:#x} == 0 accept"  # the client has come by the home line itself
         for version in (4, 6):
             key, name = f"{family(version)} daddr . meta l4proto . th sport", f"@clients{version}"
@@ -215,10 +188,10 @@ def _learning(pool_addresses: Collection[str]) -> Iterator[str]:
 
 
 def _listed(prefixes: Iterable[str], version: int) -> str:
-    same = sorted(each for each in prefixes if (":" in each) == (version == 6))
+    same = sorted(address(each) for each in prefixes if (":" in each) == (version == 6))
     return f"{{ {', '.join(same)} }}" if same else ""
 
 
 def _addition(client: Element) -> str:
-    element = f"{client.address} . {client.protocol} . {client.port}"
+    element = f"{address(client.address)} . {client.protocol} . {client.port}"
     return f"add element {_CLIENTS_TABLE} clients{ip_address(client.address).version} {{ {element} }}\n"

@@ -15,6 +15,7 @@ from dataclasses import dataclass, replace
 from dataplane.host.networks import GUEST_KINDS, GUEST_PREFIXES
 from dataplane.nft import netlink, program
 from dataplane.nft.owned import OwnedTable, RulesRefused
+from dataplane.nft.syntax import quoted
 from dataplane.nft.tunnel_match import tunnel_match
 from fsm.numbers import DeviceGroup, NftTable, Priority
 from fsm.overlap import aggregate
@@ -82,7 +83,7 @@ class GuardRules:
     def _forward(self) -> Iterator[str]:
         # The names alone would do, but cost the clients' packets more.
         yield from (f"{tunnel_match(side, '', DeviceGroup.TUNNELS)} accept" for side in "io")
-        yield from (f'{side}name "{prefix}*" accept' for prefix in self.prefixes for side in ("iif", "oif"))
+        yield from (f"{side}name {quoted(f'{prefix}*')} accept" for prefix in self.prefixes for side in ("iif", "oif"))
         yield from ("jump from_guest", "jump to_guest")
         for name, address in self.bridges:
             if bridge := _names([name]):  # with br_netfilter, the frames that it only switches pass this hook too
@@ -100,7 +101,7 @@ class GuardRules:
         if excepted := _names(self.not_guests):
             yield f"{side}name {excepted} return"
         yield f"meta {side}kind {_names((*GUEST_KINDS, _TENANTS))} accept"
-        yield from (f'{side}name "{prefix}*" accept' for prefix in GUEST_PREFIXES)
+        yield from (f"{side}name {quoted(f'{prefix}*')} accept" for prefix in GUEST_PREFIXES)
 
     def _unpublished(self) -> Iterator[str]:
         if self.tracked and (bridges := _names(self.docker)):
@@ -166,7 +167,7 @@ def _base(hook: str) -> str:
 
 def _names(names: Iterable[str]) -> str:
     """Return an anonymous set, or "" if it would be empty. Names that nft cannot quote are left out."""
-    return _set(f'"{name}"' for name in sorted(set(names)) if name and not set(name) & set('"\\*'))
+    return _set(quoted(name) for name in sorted(set(names)) if name and not set(name) & set('"\\*'))
 
 
 def _prefixes(version: int, prefixes: Iterable[str]) -> str:

@@ -8,10 +8,14 @@ effect together with the address, also when it expires under a dead agent.
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 
-from dataplane.nft.rules import Json, chain, is_, meta, parts_of, prefix_of, rules, ruleset_of
+from dataplane.nft.matches import (
+    by_family,
+    destination,
+    family_of,
+)
+from dataplane.nft.rules import base_chain, joined, ruleset_of
+from dataplane.nft.syntax import address, addresses, quoted
 from fsm.numbers import Priority, Snat, Zone
-
-_ACCEPT: Json = {"accept": None}
 
 
 @dataclass(frozen=True, order=True)
@@ -42,102 +46,61 @@ class SessionRules:
     """Pool addresses that get no source NAT, because their backends must see the client."""
 
     def ruleset(self) -> str:
-        addresses = sorted({nat.address for nat in self.translations})
+        session_addresses = sorted({nat.address for nat in self.translations})
         # After a move a backend may send first. That looks like a new connection, which a CNI would masquerade.
-        unchanged = [[is_(_field(a, "daddr"), a), _snat(a, _field(a, "saddr"))] for a in addresses]
-        not_from_edge = [[is_({"&": [{"ct": {"key": "mark"}}, self.mask]}, 0), _ACCEPT]] if self.mask else []
-        skipped = [*not_from_edge, *([is_(_original(a, "daddr"), a), _ACCEPT] for a in self.direct)]
-        zone = _assign({"ct": {"key": "zone"}}, Zone.TRANSIT)
+        unchanged = [f"{destination(x)} snat {family_of(x)} to {family_of(x)} saddr" for x in session_addresses]
+        skipped = [f"ct mark & {self.mask:#x} == 0 accept"] if self.mask else []
+        skipped += (f"ct original {destination(pool)} accept" for pool in self.direct)
+        zone = f"ct zone set {Zone.TRANSIT}"
         # Every packet passes these rules, so they use one set per IP version rather than one rule per address.
-        families = [same for ipv6 in (False, True) if (same := [a for a in addresses if (":" in a) == ipv6])]
-        requests = [[is_(_field(same[0], "saddr"), {"set": same}), zone] for same in families]
-        replies = [[is_(_field(same[0], "daddr"), {"set": same}), _is_local("daddr", "!="), zone] for same in families]
+        families = by_family(session_addresses).items()
+        requests = [f"{ip} saddr {operand} {zone}" for ip, operand in families]
+        replies = [f"{ip} daddr {operand} fib daddr type != local {zone}" for ip, operand in families]
         # A reply from the LAN was sent to the former owner, which still delivers it during a planned move.
-        from_lan = [is_(meta("iifname"), self.lan), _ACCEPT]
+        from_lan = f"iifname {quoted(self.lan)} accept"
         return ruleset_of(
-            [
-                chain("sessions", "nat", "postrouting", Snat.SESSIONS),
-                chain("sessions_input", "nat", "input", Snat.SESSIONS),
-                chain("transit", "filter", "prerouting", Priority.ZONES),
-                chain("transit_output", "filter", "output", Priority.ZONES),
-            ],
-            [
-                *rules("sessions", [*unchanged, *skipped, *self._forwarded()]),
-                *rules("sessions_input", [*skipped, *self._delivered()]),
-                *rules("transit", [*requests, from_lan, *replies]),
-                *rules("transit_output", replies),
-            ],
+            base_chain("sessions", "nat", "postrouting", Snat.SESSIONS, [*unchanged, *skipped, *self._forwarded()]),
+            base_chain("sessions_input", "nat", "input", Snat.SESSIONS, [*skipped, *self._delivered()]),
+            base_chain("transit", "filter", "prerouting", Priority.ZONES, [*requests, from_lan, *replies]),
+            base_chain("transit_output", "filter", "output", Priority.ZONES, replies),
         )
 
-    def _forwarded(self) -> Iterator[list[Json]]:
+    def _forwarded(self) -> Iterator[str]:
         for nat in self.translations:
-            destination = _field(nat.address, "daddr")
-            if exempt := [backend for address, backend in self.exempt if address == nat.address]:
-                yield [_to_pool(nat), is_(destination, {"set": exempt}), _ACCEPT]
+            to_pool = f"ct original {destination(nat.prefix)}"
+            if exempt := [backend for session, backend in self.exempt if session == nat.address]:
+                yield f"{to_pool} {family_of(nat.address)} daddr {addresses(exempt)} accept"
             # The pool address itself is routed to a guest of this host, where no other gateway would send it.
-            yield [is_(destination, prefix_of(nat.prefix)), is_(meta("oifname"), self.lan, "!="), _ACCEPT]
-            yield from _snat_while_held(nat)
+            yield f"{destination(nat.prefix)} oifname != {quoted(self.lan)} accept"
+            yield from _snat_while_held(nat, to_pool)
 
-    def _delivered(self) -> Iterator[list[Json]]:
+    def _delivered(self) -> Iterator[str]:
+        own = by_family(self.own_addresses)
         for nat in self.translations:
-            if own := [address for address in self.own_addresses if _family(address) == _family(nat.address)]:
-                destination = _field(nat.address, "daddr")
-                yield [is_(destination, prefix_of(nat.prefix)), _ACCEPT]
-                yield from _snat_while_held(nat, is_(destination, {"set": own}))
+            if (ip := family_of(nat.address)) in own:
+                yield f"{destination(nat.prefix)} accept"
+                yield from _snat_while_held(nat, f"ct original {destination(nat.prefix)} {ip} daddr {own[ip]}")
 
 
-def _snat_while_held(nat: SessionNat, *conditions: Json) -> Iterator[list[Json]]:
+def _snat_while_held(nat: SessionNat, match: str) -> Iterator[str]:
     """Yield rules that source-NAT a pool's connections to `nat.address` only while this host has that address.
 
     `fib` can only look up an address in the packet, so the rules write it as the source and then restore the original.
     They restore it even before the NAT: writing an IPv6 address leaves a wrong receive checksum until it is undone.
     """
-    address, source, matches = nat.address, _field(nat.address, "saddr"), (_to_pool(nat), *conditions)
-    restore = _assign(source, _original(address, "saddr"))
-    yield [*matches, _assign(source, address), _is_local("saddr"), restore, _snat(address, address)]
-    yield [*matches, restore]
+    ip, session = family_of(nat.address), address(nat.address)
+    restore = f"{ip} saddr set ct original {ip} saddr"
+    yield f"{match} {ip} saddr set {session} fib saddr type local {restore} snat {ip} to {session}"
+    yield f"{match} {restore}"
 
 
-def _to_pool(nat: SessionNat) -> Json:
-    return is_(_original(nat.address, "daddr"), prefix_of(nat.prefix))
-
-
-def _family(address: str) -> str:
-    return "ip6" if ":" in address else "ip"
-
-
-def _field(like: str, name: str) -> Json:
-    return {"payload": {"protocol": _family(like), "field": name}}
-
-
-def _original(like: str, name: str) -> Json:
-    return {"ct": {"key": f"{_family(like)} {name}", "dir": "original"}}
-
-
-def _snat(like: str, to: Json | str) -> Json:
-    return {"snat": {"family": _family(like), "addr": to}}
-
-
-def _is_local(name: str, operator: str = "==") -> Json:
-    return is_({"fib": {"result": "type", "flags": [name]}}, "local", operator)
-
-
-def _assign(key: Json, value: object) -> Json:
-    return {"mangle": {"key": key, "value": value}}
-
-
-def with_checks(ruleset: str | None, iif: str, addresses: Iterable[str]) -> str | None:
-    """Return `ruleset` with added rules that masquerade health checks arriving on `iif` for `addresses`.
+def with_checks(ruleset: str | None, iif: str, checked: Iterable[str]) -> str | None:
+    """Return `ruleset` with added rules that masquerade health checks of the addresses `checked` from `iif`.
 
     Some pools source-NAT their clients to a floating LAN address that only the owner holds. Their health checks use the
     gateway's own address instead, so that standbys get replies too. Checks of other pools get the same NAT as clients.
     """
-    bodies: list[list[Json]] = []
-    for address in sorted(addresses):
-        destination = {"ct": {"key": f"{'ip6' if ':' in address else 'ip'} daddr", "dir": "original"}}
-        bodies.append([is_(meta("iifname"), iif), is_(destination, address), {"masquerade": None}])
-    if not bodies:
+    rules = [f"iifname {quoted(iif)} ct original {destination(pool)} masquerade" for pool in sorted(checked)]
+    if not rules:
         return ruleset
-    chains, present = parts_of(ruleset) if ruleset else ({}, [])
-    own = chain("checks", "nat", "postrouting", Snat.CHECKS)
-    return ruleset_of([*chains.values(), own], [*present, *rules("checks", bodies)])
+    return joined(ruleset, ruleset_of(base_chain("checks", "nat", "postrouting", Snat.CHECKS, rules)))

@@ -4,6 +4,7 @@ from collections.abc import Sequence
 
 from dataplane.nft import program
 from dataplane.nft.owned import OwnedTable
+from dataplane.nft.syntax import quoted
 from fsm.numbers import NftTable, Priority
 
 TABLE = NftTable.DRILL
@@ -12,7 +13,7 @@ _DELETE_TABLE = program.removal(f"inet {TABLE}")
 
 def ruleset(devices: Sequence[str], duration_ms: int) -> str:
     """Render an nft table that drops all traffic on `devices` until their set elements expire after `duration_ms`."""
-    elements = ", ".join(f'"{device}" timeout {duration_ms}ms' for device in devices)
+    elements = ", ".join(f"{quoted(device)} timeout {duration_ms}ms" for device in devices)
     return (
         f"{_DELETE_TABLE}table inet {TABLE} {{\n"
         f"  set silent {{ typeof iifname; flags timeout; elements = {{ {elements} }}; }}\n"

@@ -11,19 +11,20 @@ import struct
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 
-from dataplane.nft.matches import address, one_of, port
-from dataplane.nft.rules import Json, chain, is_, meta, prefix_of, regular_chains, rules, ruleset_of
+from dataplane.nft.matches import (
+    family,
+    set_bits,
+)
+from dataplane.nft.rules import Chain, base_chain, ruleset_of
+from dataplane.nft.syntax import addresses, one_of, quoted
 from fsm.numbers import Priority
 from fsm.overlap import aggregate
 
 REPLY_MARKS = "spread_replies"
 """The chain that marks replies first. An earlier rule in it can exempt a packet from the check of resets."""
-ICMP_ERRORS = {4: ("icmp", [3, 11, 12]), 6: ("icmpv6", [1, 2, 3, 4])}
-_QUOTED_DESTINATION = {4: {"offset": 192, "len": 32}, 6: {"offset": 256, "len": 128}}
+ICMP_ERRORS = {"ip": ("icmp", [3, 11, 12]), "ip6": ("icmpv6", [1, 2, 3, 4])}
+_QUOTED_DESTINATION = {"ip": "@th,192,32", "ip6": "@th,256,128"}
 """Where an ICMP error has the destination of the packet that caused it, in bits."""
-_RETURN: Json = {"return": None}
-
-Rule = list[Json]
 
 
 def spread_rules(spread: Mapping[str, int], mask: int, tunnels: Sequence[str]) -> str:
@@ -46,8 +47,8 @@ def spread_rules(spread: Mapping[str, int], mask: int, tunnels: Sequence[str]) -
         for name, listed in _chains(version, count, prefixes, mask).items():
             chains.setdefault(name, []).extend(listed)
     return ruleset_of(
-        [*(chain(name, *hook) for name, hook in hooks.items()), *regular_chains(*sorted(chains.keys() - hooks.keys()))],
-        [rule for name, listed in chains.items() for rule in rules(name, listed)],
+        *(base_chain(name, *hook, chains.get(name, [])) for name, hook in hooks.items()),
+        *(Chain(name, chains[name]) for name in sorted(chains.keys() - hooks.keys())),
     )
 
 
@@ -57,64 +58,49 @@ def shard_of(client: bytes, count: int) -> int:
     return next((shard for shard in range(count - 1, 0, -1) if jhash(client, shard) * (shard + 1) >> 32 == 0), 0)
 
 
-def _chains(version: int, count: int, prefixes: Sequence[str], mask: int) -> dict[str, list[Rule]]:
+def _chains(version: int, count: int, prefixes: Sequence[str], mask: int) -> dict[str, list[str]]:
     """Return the rules, by chain, for the prefixes of one IP version that have `count` shards."""
-    pools, (icmp, types) = one_of([prefix_of(each) for each in aggregate(prefixes)]), ICMP_ERRORS[version]
-    source, destination = address(version, "saddr"), address(version, "daddr")
+    ip, pools = family(version), addresses(aggregate(prefixes))
+    icmp, types = ICMP_ERRORS[ip]
+    to_pool, from_pool = f"{ip} daddr {pools}", f"{ip} saddr {pools}"
     request, error, reply, local = (f"spread{count}_{kind}{version}" for kind in ("request", "error", "reply", "local"))
-    errors = [is_(destination, pools), is_(port(icmp, "type"), one_of(types)), _goto(error)]
-    resets = [
-        is_({"&": [port("tcp", "flags"), "rst"]}, "rst"),
-        is_(source, pools),
-        _is_local("!="),
-        _goto("spread_resets"),
-    ]
+    errors = f"{to_pool} {icmp} type {one_of(types)} goto {error}"
+    resets = f"tcp flags & rst == rst {from_pool} fib daddr type != local goto spread_resets"
     return {
-        "spread": [errors, [is_(destination, pools), _goto(request)]],
+        "spread": [errors, f"{to_pool} goto {request}"],
         "spread_output": [errors],
-        REPLY_MARKS: [[is_(source, pools), {"jump": {"target": reply}}], resets],
-        "spread_replies_again": [[is_(source, pools), _goto(reply)]],
-        request: list(_choose_shard(source, count, mask)),
-        error: list(_choose_shard({"payload": {"base": "th", **_QUOTED_DESTINATION[version]}}, count, mask)),
-        reply: [[_is_local(), _goto(local)], *_choose_shard(destination, count, mask)],
+        REPLY_MARKS: [f"{from_pool} jump {reply}", resets],
+        "spread_replies_again": [f"{from_pool} goto {reply}"],
+        request: list(_choose_shard(f"{ip} saddr", count, mask)),
+        error: list(_choose_shard(_QUOTED_DESTINATION[ip], count, mask)),
+        reply: [f"fib daddr type local goto {local}", *_choose_shard(f"{ip} daddr", count, mask)],
         local: list(_shard_of_tunnel(count, mask)),
     }
 
 
-def _choose_shard(client: Json, count: int, mask: int) -> Iterator[Rule]:
+def _choose_shard(client: str, count: int, mask: int) -> Iterator[str]:
     for shard in range(count - 1, 0, -1):
-        yield [is_taken_by(shard, client), _mark(shard, mask), _RETURN]
-    yield [_mark(0, mask)]
+        yield f"{is_taken_by(shard, client)} {_mark(shard, mask)} return"
+    yield _mark(0, mask)
 
 
-def is_taken_by(shard: int, client: Json) -> Json:
-    """Match the clients that `shard` takes, unless a higher one has."""
-    return is_({"jhash": {"mod": shard + 1, "seed": shard, "expr": client}}, 0)
+def is_taken_by(shard: int, client: str) -> str:
+    """Match the clients that `shard` takes, unless a higher one has. `client` is the field with their address."""
+    return f"jhash {client} mod {shard + 1} seed {shard} == 0"
 
 
-def _shard_of_tunnel(count: int, mask: int) -> Iterator[Rule]:
+def _shard_of_tunnel(count: int, mask: int) -> Iterator[str]:
     """Mark a reply to the edge itself, whose requests are not hashed, with a shard of the gateway that sent it."""
-    leads_back = is_({"fib": {"result": "oif", "flags": ["saddr", "mark", "iif"]}}, True)
-    return ([_mark(shard, mask), leads_back, _RETURN] for shard in range(count))
+    return (f"{_mark(shard, mask)} fib saddr . mark . iif oif exists return" for shard in range(count))
 
 
-def _foreign_resets(tunnels: Sequence[str]) -> Iterator[Rule]:
+def _foreign_resets(tunnels: Sequence[str]) -> Iterator[str]:
     """Drop resets for the clients of another gateway. Shard 0 sends them after a moment without these rules."""
-    owner = {"fib": {"result": "oifname", "flags": ["saddr", "mark"]}}
-    return ([is_(meta("iifname"), tunnel), is_(owner, tunnel, "!="), {"drop": None}] for tunnel in tunnels)
+    return (f"iifname {tunnel} fib saddr . mark oifname != {tunnel} drop" for tunnel in map(quoted, tunnels))
 
 
-def _is_local(operator: str = "==") -> Json:
-    return is_({"fib": {"result": "type", "flags": ["daddr"]}}, "local", operator)
-
-
-def _mark(shard: int, mask: int) -> Json:
-    cleared = {"&": [meta("mark"), ~mask & 0xFFFFFFFF]}
-    return {"mangle": {"key": meta("mark"), "value": {"|": [cleared, shard * (mask & -mask)]} if shard else cleared}}
-
-
-def _goto(target: str) -> Json:
-    return {"goto": {"target": target}}
+def _mark(shard: int, mask: int) -> str:
+    return set_bits("meta mark", shard * (mask & -mask), mask)
 
 
 _WORD = 0xFFFFFFFF

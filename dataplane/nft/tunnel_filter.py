@@ -13,8 +13,14 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from ipaddress import IPv4Address, IPv6Address
 
-from dataplane.nft.matches import family, one_of
-from dataplane.nft.rules import MANGLE, Json, chain, is_, meta, regular_chains, rules, ruleset_of
+from dataplane.nft.matches import (
+    NOT_OPENING,
+    OPENING,
+    destination_ports,
+    family,
+)
+from dataplane.nft.rules import Chain, base_chain, ruleset_of
+from dataplane.nft.syntax import address, interfaces, one_of, quoted, rule
 from fsm.numbers import Priority
 from fsm.overlap import intersects, span
 from fsm.records.outbound import INTERNAL_NETWORKS
@@ -28,15 +34,12 @@ NOT_INTERNET = (
 """Destinations to which an edge lets a gateway send only replies."""
 FIRST_CLIENT_PORT = 1024
 """Without conntrack, a UDP datagram counts as a reply if it goes to this port or a higher one."""
-_ACCEPT: Json = {"accept": None}
-_REFUSE: list[Json] = [{"counter": None}, {"drop": None}]
+_REFUSE = "counter drop"
 _ICMP_ERRORS = {
     "icmp": ["destination-unreachable", "time-exceeded", "parameter-problem"],
     "icmpv6": ["destination-unreachable", "packet-too-big", "time-exceeded", "parameter-problem"],
 }
 _ICMP_REPLIES = {"icmp": ["echo-reply", *_ICMP_ERRORS["icmp"]], "icmpv6": [*_ICMP_ERRORS["icmpv6"], "echo-reply"]}
-
-Rule = list[Json]
 
 
 @dataclass(frozen=True)
@@ -49,20 +52,17 @@ class TunnelEnds:
     udp_ports: Sequence[int]
 
 
-def gateway_filter(ends: TunnelEnds, destinations: Collection[str], translated: Iterable[Rule] = ()) -> str:
+def gateway_filter(ends: TunnelEnds, destinations: Collection[str], translated: Iterable[str] = ()) -> str:
     """Render the rules that admit from a gateway's tunnels only tunnel traffic, replies, and `destinations`.
 
     `translated` matches the requests whose destination a BPF program has replaced before these rules see them.
     """
-    admitted = [[match, _ACCEPT] for match in _addresses("daddr", destinations)]
-    admitted += ([*matches, _ACCEPT] for matches in translated)
+    admitted = [f"{match} accept" for match in (*_addresses("daddr", destinations), *translated)]
+    entry = f"ct state invalid,new,untracked iifname {interfaces(ends.devices)} goto tunnel_in"
     return ruleset_of(
-        [chain("prerouting", "filter", "prerouting", Priority.MARKS), *regular_chains("tunnel_in", "tunnel_ends")],
-        [
-            *rules("prerouting", [[_state("invalid", "new", "untracked"), _from(ends.devices), _goto()]]),
-            *rules("tunnel_in", [*admitted, *_to_ends(ends, "tunnel_ends"), _REFUSE]),
-            *rules("tunnel_ends", _gateway_end(ends)),
-        ],
+        base_chain("prerouting", "filter", "prerouting", Priority.MARKS, [entry]),
+        Chain("tunnel_in", [*admitted, *_to_ends(ends, "tunnel_ends"), _REFUSE]),
+        Chain("tunnel_ends", _gateway_end(ends)),
     )
 
 
@@ -82,42 +82,28 @@ def edge_filter(
     `isolated` gateways reach each other only as the internet does: not at `peers`, nor at a private pool address,
     where no allow-list applies.
     """
+    tunnels = interfaces(ends.devices)
     # These cover nearly all packets, including WireGuard's own, and cost less than looking up the interface.
-    common: list[Rule] = [
-        [is_(_syn_and_ack(), "syn", "!="), _ACCEPT],
-        [is_(_field("udp", "dport"), FIRST_CLIENT_PORT, ">="), _ACCEPT],
-    ]
-    replies: list[Rule] = [
-        *_icmp(_ICMP_REPLIES),
-        # Later fragments have no ports, and are useless without the first.
-        [is_({"&": [_field("ip", "frag-off"), 0x1FFF]}, 0, "!="), _ACCEPT],
-        [is_({"exthdr": {"name": "frag", "field": "frag-off"}}, 0, "!="), _ACCEPT],
-    ]
+    common = [f"{NOT_OPENING} accept", f"udp dport >= {FIRST_CLIENT_PORT} accept"]
+    # Later fragments have no ports, and are useless without the first.
+    replies = [*_icmp(_ICMP_REPLIES), "ip frag-off & 0x1fff != 0 accept", "frag frag-off != 0 accept"]
     closed = (*_addresses("daddr", (*NOT_INTERNET, *ends.addresses)), *_addresses("saddr", peers))
-    admitted = [[match, _ACCEPT] for match in _addresses("daddr", (*pools, *allowed))]
-    leaving = [_from(ends.devices), is_(meta("oifname"), one_of(sorted(ends.devices)), "!="), _goto("tunnel_out")]
-    exempt = [*_icmp(_ICMP_ERRORS), *([match, _ACCEPT] for match in _addresses("daddr", allowed))]
-    own = [[is_(_field("tcp", "dport"), ends.bgp_port), _ACCEPT], *_common_end(ends)]
+    admitted = [f"{match} accept" for match in _addresses("daddr", (*pools, *allowed))]
+    exempt = [f"{match} accept" for match in _addresses("daddr", allowed)]
     private = (each for each in pools if any(intersects(span(each), span(x)) for x in NOT_INTERNET))
     inner = _addresses("daddr", (*peers, *private)) if isolated else ()
-    between = [[match, _from(ends.devices), _goto("tunnel_between")] for match in inner]
-    refused = [*([match, _ACCEPT] for match in _addresses("daddr", allowed)), _REFUSE] if between else []
+    between = [f"{match} iifname {tunnels} goto tunnel_between" for match in inner]
+    entry = [*between, *common, f"iifname {tunnels} goto tunnel_sort"]
+    from_peers = _addresses("saddr", peers, apart_from=pools)
+    leaving = [f"{match} iifname {tunnels} oifname != {tunnels} goto tunnel_out" for match in from_peers]
     return ruleset_of(
-        [
-            *(regular_chains("tunnel_between") if between else ()),
-            chain("tunnel_filter", "filter", "prerouting", Priority.TUNNEL_FILTER),
-            chain("forward", "filter", "forward", MANGLE),
-            *regular_chains("tunnel_sort", "tunnel_in", "tunnel_ends", "tunnel_out"),
-        ],
-        [
-            *rules("tunnel_filter", [*between, *common, [_from(ends.devices), _goto("tunnel_sort")]]),
-            *rules("tunnel_between", refused),
-            *rules("tunnel_sort", [*replies, *([match, _goto()] for match in closed)]),
-            *rules("tunnel_in", [*_to_ends(ends, "tunnel_ends"), *admitted, _REFUSE]),
-            *rules("tunnel_ends", own),
-            *rules("forward", [[match, *leaving] for match in _addresses("saddr", peers, apart_from=pools)]),
-            *rules("tunnel_out", [*exempt, _REFUSE]),
-        ],
+        *([Chain("tunnel_between", [*exempt, _REFUSE])] if between else ()),
+        base_chain("tunnel_filter", "filter", "prerouting", Priority.TUNNEL_FILTER, entry),
+        base_chain("forward", "filter", "forward", Priority.MANGLE, leaving),
+        Chain("tunnel_sort", [*replies, *(f"{match} goto tunnel_in" for match in closed)]),
+        Chain("tunnel_in", [*_to_ends(ends, "tunnel_ends"), *admitted, _REFUSE]),
+        Chain("tunnel_ends", [f"tcp dport {ends.bgp_port} accept", *_common_end(ends)]),
+        Chain("tunnel_out", [*_icmp(_ICMP_ERRORS), *exempt, _REFUSE]),
     )
 
 
@@ -126,8 +112,8 @@ def closed_filter(prefixes: Collection[str]) -> str | None:
 
     They drop instead of rejecting, so that a client's next retransmission can succeed. The edge's own probes pass.
     """
-    drops = [[match, *_REFUSE] for match in _addresses("daddr", prefixes)]
-    return ruleset_of([chain("closed", "filter", "forward", MANGLE)], rules("closed", drops)) if drops else None
+    drops = [f"{match} {_REFUSE}" for match in _addresses("daddr", prefixes)]
+    return ruleset_of(base_chain("closed", "filter", "forward", Priority.MANGLE, drops)) if drops else None
 
 
 def target_filter(ends: TunnelEnds, responder_device: str, targets: Sequence[Target]) -> str:
@@ -135,67 +121,60 @@ def target_filter(ends: TunnelEnds, responder_device: str, targets: Sequence[Tar
 
     Requests of established connections are checked too, so that a shorter list ends those that it no longer allows.
     """
-    checks = is_(meta("iifname"), responder_device)
-    reply = is_({"ct": {"key": "direction"}}, "reply")
-    last = [_from([*ends.devices, responder_device]), _goto("targets")]
+    checks = f"iifname {quoted(responder_device)}"
+    filtered = f"iifname {interfaces((*ends.devices, responder_device))}"
+    last = f"{filtered} goto targets"
     entry = [
-        [reply, is_(_syn_and_ack(), "syn"), *last],  # a conntrack sync peer can plant an entry that makes it a reply
-        [reply, _ACCEPT],
-        *([_state("related"), *rule] for rule in _icmp(_ICMP_REPLIES)),
+        f"ct direction reply {OPENING} {last}",  # a conntrack sync peer can plant an entry that makes it a reply
+        "ct direction reply accept",
+        *(f"ct state related {reply}" for reply in _icmp(_ICMP_REPLIES)),
     ]
-    discovery = is_(_field("icmpv6", "type"), one_of(["nd-neighbor-solicit", "nd-neighbor-advert"]))
-    local = [rule for target in targets if not target.prefix for rule in _target_rules(target, checks)]
-    remote = [rule for target in targets if target.prefix for rule in _target_rules(target, checks)]
-    own = [[last[0], *rule] for rule in _to_ends(ends, "targets_ends")]
+    discovery = f"{checks} icmpv6 type {{ nd-neighbor-solicit, nd-neighbor-advert }} accept"
+    local = [line for target in targets if not target.prefix for line in _target_rules(target, checks)]
+    remote = [line for target in targets if target.prefix for line in _target_rules(target, checks)]
+    own = [f"{filtered} {jump}" for jump in _to_ends(ends, "targets_ends")]
+    forwarded = [*entry, f"oifname {quoted(responder_device)} accept", last]
     return ruleset_of(
-        [
-            chain("targets_forward", "filter", "forward", Priority.FILTER),
-            chain("targets_input", "filter", "input", Priority.FILTER),
-            *regular_chains("targets", "targets_ends"),
-        ],
-        [
-            *rules("targets_forward", [*entry, [is_(meta("oifname"), responder_device), _ACCEPT], last]),
-            *rules("targets_input", [*entry, [checks, discovery, _ACCEPT], *own, *local, last]),
-            *rules("targets", [*remote, _REFUSE]),
-            *rules("targets_ends", _gateway_end(ends)),
-        ],
+        base_chain("targets_forward", "filter", "forward", Priority.FILTER, forwarded),
+        base_chain("targets_input", "filter", "input", Priority.FILTER, [*entry, discovery, *own, *local, last]),
+        Chain("targets", [*remote, _REFUSE]),
+        Chain("targets_ends", _gateway_end(ends)),
     )
 
 
-def _target_rules(target: Target, checks: Json) -> Iterator[Rule]:
+def _target_rules(target: Target, checks: str) -> Iterator[str]:
     host = list(_addresses("daddr", [target.prefix] if target.prefix else []))
     if not target.protocol and target.ports is None:
-        yield [*host, _ACCEPT]
+        yield rule(*host, "accept")
         return
     first, last = (target.ports[0], target.ports[-1]) if target.ports else (1, 65535)
     for protocol in (target.protocol,) if target.protocol else ("tcp", "udp"):
-        yield [*host, is_(_field(protocol, "dport"), first if first == last else {"range": [first, last]}), _ACCEPT]
+        yield rule(*host, destination_ports(protocol, first, last), "accept")
     for protocol in ("icmp", "icmpv6"):
         if not target.prefix or (":" in target.prefix) == (protocol == "icmpv6"):
-            yield [checks, *host, is_(_field(protocol, "type"), "echo-request"), _ACCEPT]
+            yield rule(checks, *host, f"{protocol} type echo-request accept")
 
 
-def _icmp(accepted: Mapping[str, Sequence[str]]) -> list[Rule]:
-    return [[is_(_field(protocol, "type"), one_of(types)), _ACCEPT] for protocol, types in accepted.items()]
+def _icmp(accepted: Mapping[str, Sequence[str]]) -> list[str]:
+    return [f"{protocol} type {one_of(types)} accept" for protocol, types in accepted.items()]
 
 
-def _gateway_end(ends: TunnelEnds) -> list[Rule]:
+def _gateway_end(ends: TunnelEnds) -> list[str]:
     # The gateway opens the BGP session. This keeps it up if conntrack has lost its entry.
-    bgp = [is_(_field("tcp", "sport"), ends.bgp_port), is_(_syn_and_ack(), "syn", "!="), _ACCEPT]
-    return [bgp, *_common_end(ends)]
+    return [f"tcp sport {ends.bgp_port} {NOT_OPENING} accept", *_common_end(ends)]
 
 
-def _common_end(ends: TunnelEnds) -> list[Rule]:
-    pings = ([is_(_field(protocol, "type"), "echo-request"), _ACCEPT] for protocol in ("icmp", "icmpv6"))
-    return [[is_(_field("udp", "dport"), one_of(sorted(ends.udp_ports))), _ACCEPT], *pings]
+def _common_end(ends: TunnelEnds) -> list[str]:
+    pings = (f"{protocol} type echo-request accept" for protocol in ("icmp", "icmpv6"))
+    return [f"udp dport {one_of(sorted(ends.udp_ports))} accept", *pings]
 
 
-def _to_ends(ends: TunnelEnds, target: str) -> list[Rule]:
-    return [[match, {"jump": {"target": target}}] for match in _addresses("daddr", ends.addresses)]
+def _to_ends(ends: TunnelEnds, target: str) -> list[str]:
+    return [f"{match} jump {target}" for match in _addresses("daddr", ends.addresses)]
 
 
-def _addresses(side: str, prefixes: Iterable[str], apart_from: Iterable[str] | None = None) -> Iterator[Json]:
-    """Yield one match for each IP version in `prefixes`. Neighbours are joined, as nft would list them.
+def _addresses(side: str, prefixes: Iterable[str], apart_from: Iterable[str] | None = None) -> Iterator[str]:
+    """Yield one match for each IP version in `prefixes`. Neighbours are joined.
 
     With `apart_from`, a match need only tell `prefixes` from those, and also joins across gaps that have none of them.
     A single range costs a third of a lookup among several.
@@ -213,34 +192,12 @@ def _addresses(side: str, prefixes: Iterable[str], apart_from: Iterable[str] | N
         else:
             joined.append([first, last])
     for version, joined in ranges.items():
-        yield is_(_field(family(version), side), one_of([_interval(version, *each) for each in joined]))
+        yield f"{family(version)} {side} {one_of(_interval(version, first, last) for first, last in joined)}"
 
 
-def _interval(version: int, first: int, last: int) -> object:
-    address, width = (IPv4Address, 32) if version == 4 else (IPv6Address, 128)
+def _interval(version: int, first: int, last: int) -> str:
+    kind, width = (IPv4Address, 32) if version == 4 else (IPv6Address, 128)
     size = last - first + 1
-    if size == 1:
-        return str(address(first))
     if size.bit_count() == 1 and first % size == 0:
-        return {"prefix": {"addr": str(address(first)), "len": width + 1 - size.bit_length()}}
-    return {"range": [str(address(first)), str(address(last))]}
-
-
-def _field(protocol: str, name: str) -> Json:
-    return {"payload": {"protocol": protocol, "field": name}}
-
-
-def _syn_and_ack() -> Json:
-    return {"&": [_field("tcp", "flags"), ["syn", "ack"]]}
-
-
-def _state(*states: str) -> Json:
-    return is_({"ct": {"key": "state"}}, states[0] if len(states) == 1 else list(states), "in")
-
-
-def _from(devices: Iterable[str]) -> Json:
-    return is_(meta("iifname"), one_of(sorted(devices)))
-
-
-def _goto(target: str = "tunnel_in") -> Json:
-    return {"goto": {"target": target}}
+        return address(f"{kind(first)}/{width + 1 - size.bit_length()}")
+    return f"{address(str(kind(first)))}-{address(str(kind(last)))}"

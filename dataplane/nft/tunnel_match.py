@@ -1,5 +1,7 @@
 """How the counting tables recognise a tunnel."""
 
+from dataplane.nft.syntax import quoted
+
 GROUP_BITS = 14
 """The low bits of an interface group, which tell a tunnel. On an edge, the others hold the lists' generation."""
 _MASK = (1 << GROUP_BITS) - 1
@@ -16,4 +18,4 @@ def tunnel_match(side: str, pattern: str, group: int, *, negated: bool = False) 
     almost three times as much.
     """
     operator = "!=" if negated else "=="
-    return f"{side}ifgroup & {_MASK} {operator} {group}" if group else f'{side}ifname {operator} "{pattern}"'
+    return f"{side}ifgroup & {_MASK} {operator} {group}" if group else f"{side}ifname {operator} {quoted(pattern)}"

@@ -1,6 +1,7 @@
 """Builds the nftables rules by which a datagram from a service's exposed port leaves from the public port. No I/O.
 
 They reverse the DNAT of a gateway and an edge, so a flow gets the same translation whichever side sends first.
+Each states the port, so the kernel drops a packet that cannot have it, instead of choosing another for good.
 
 ``two_way``         the source NAT, which sees only a flow's first packet
 ``two_way_errors``  drops ICMP errors about such flows that a gateway would send by the home line
@@ -9,34 +10,38 @@ They reverse the DNAT of a gateway and an edge, so a flow gets the same translat
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
-from dataplane.nft.matches import address, family, one_of, port, span
-from dataplane.nft.rules import Json, MarkedTunnel, chain, is_, meta, prefix_of, regular_chains, rules, ruleset_of
+from dataplane.nft.matches import (
+    any_tunnel,
+    by_family,
+    destination,
+    destination_ports,
+    family,
+    nat,
+    set_bits,
+    source,
+    source_ports,
+)
+from dataplane.nft.rules import Chain, Map, MarkedTunnel, base_chain, ruleset_of
+from dataplane.nft.syntax import address, interfaces, quoted
 from fsm.numbers import Priority, Snat
 from fsm.records.forwarding import Forward
 from fsm.records.outbound import INTERNAL_NETWORKS
 from fsm.records.two_way import PublicPorts, RoutedPort, host_ports
 
-Rule = list[Json]
-_ACCEPT: Json = {"accept": None}
-_DROP: Json = {"drop": None}
-_DIRECTION: Json = {"ct": {"key": "direction"}}
-_CT_MARK: Json = {"ct": {"key": "mark"}}
-_SOURCE_PORT = port("udp", "sport")
+_SOURCE_PORT = "udp sport"
 
 
-def edge_rules(exposed: Sequence[PublicPorts], interface_prefix: str) -> tuple[list[Json], list[Json]]:
-    """Return an edge's (chains, rules). Its private networks keep seeing the pool's address."""
+def edge_rules(exposed: Sequence[PublicPorts], interface_prefix: str) -> list[Chain]:
+    """Return an edge's chain, if any. Its private networks keep seeing the pool's address."""
     if not exposed:
-        return [], []
-    listed = [[is_(meta("iifname"), f"{interface_prefix}*", "!="), _ACCEPT]]
-    for version in sorted({each.version for each in exposed}):
-        private = [prefix_of(each) for each in INTERNAL_NETWORKS if (":" in each) == (version == 6)]
-        listed.append([is_(_tracked("original", version, "daddr"), one_of(private)), _ACCEPT])
+        return []
+    rules, private = [f"iifname != {any_tunnel(interface_prefix)} accept"], by_family(INTERNAL_NETWORKS)
+    for ip in sorted({family(each.version) for each in exposed}):
+        rules.append(f"ct original {ip} daddr {private[ip]} accept")
     for each in exposed:
-        ports = is_(_SOURCE_PORT, span(each.ports[0], each.ports[-1]))
-        source = is_(address(each.version, "saddr"), each.pool)
-        listed.append([source, ports, _snat(each.version, each.public, _SOURCE_PORT)])
-    return [chain("two_way", "nat", "postrouting", Snat.TWO_WAY)], rules("two_way", listed)
+        ports = source_ports("udp", each.ports[0], each.ports[-1])
+        rules.append(f"{source(each.pool)} {ports} {nat('snat', each.public, _SOURCE_PORT)}")
+    return [base_chain("two_way", "nat", "postrouting", Snat.TWO_WAY, rules)]
 
 
 def gateway_rules(
@@ -50,45 +55,42 @@ def gateway_rules(
     """
     if not tunnels or not (mapped or guarded):
         return None
-    listed = [[is_(meta("oifname"), one_of(sorted(tunnels)), "!="), _ACCEPT]]
-    for each in mapped:
-        listed += _translation(each, while_held=each in while_held)
-    listed += ([*_at_host(each, "s"), _DROP] for each in guarded)
-    return ruleset_of([chain("two_way", "nat", "postrouting", Snat.TWO_WAY)], rules("two_way", listed))
+    rules, maps = [f"oifname != {interfaces(tunnels)} accept"], []
+    for routed in mapped:
+        forward = routed.forward
+        if forward.port == forward.end_port:
+            public_port = str(forward.port)
+        elif forward.port == forward.to_port:
+            public_port = _SOURCE_PORT
+        else:
+            pairs = ((forward.translated(number), number) for number in forward.ports)
+            maps.append(Map.of(_SOURCE_PORT, _SOURCE_PORT, pairs))
+            public_port = maps[-1].lookup
+        rules += _translation(routed, nat("snat", forward.address, public_port), while_held=routed in while_held)
+    rules += (f"{_from_host(forward)} drop" for forward in guarded)
+    return ruleset_of(base_chain("two_way", "nat", "postrouting", Snat.TWO_WAY, rules), maps=maps)
 
 
-def _translation(routed: RoutedPort, *, while_held: bool) -> Iterator[Rule]:
+def _translation(routed: RoutedPort, snat: str, *, while_held: bool) -> Iterator[str]:
     forward = routed.forward
-    snat = _snat(forward.version, forward.address, _public_port(forward))
     if not while_held:
-        yield [*_at_host(forward, "s"), snat]
+        yield f"{_from_host(forward)} {snat}"
         return
     # `fib` can only look up an address in the packet, as in `dataplane.nft.sessions`.
-    source = address(forward.version, "saddr")
-    is_held = is_({"fib": {"result": "type", "flags": ["saddr"]}}, "local")
-    restore = _assign(source, forward.to)
-    yield [*_at_host(forward, "s"), _assign(source, routed.next_hop), is_held, restore, snat]
-    yield [is_(source, routed.next_hop), is_(_tracked("original", forward.version, "saddr"), forward.to), restore]
-
-
-def _public_port(forward: Forward) -> Json | int:
-    if forward.port == forward.end_port:
-        return forward.port
-    if forward.port == forward.to_port:
-        return _SOURCE_PORT
-    pairs = [[forward.translated(number), number] for number in forward.ports]
-    return {"map": {"key": _SOURCE_PORT, "data": {"set": pairs}}}
+    ip = family(forward.version)
+    is_held = f"{ip} saddr set {address(routed.next_hop)} fib saddr type local"
+    restore = f"{ip} saddr set {address(forward.to)}"
+    yield f"{_from_host(forward)} {is_held} {restore} {snat}"
+    yield f"{source(routed.next_hop)} ct original {source(forward.to)} {restore}"
 
 
 def error_rules(pool_addresses: Collection[str], tunnels: Sequence[str]) -> str | None:
     """Render a gateway's guard for flows that leave from `pool_addresses`. No mark routes ICMP errors to a peer."""
     if not pool_addresses or not tunnels:
         return None
-    related = is_({"ct": {"key": "state"}}, "related", "in")
-    astray = [related, is_(_DIRECTION, "original"), is_(meta("oifname"), one_of(sorted(tunnels)), "!=")]
-    listed = [[*astray, match, _DROP] for match in _leaving_from(pool_addresses)]
-    base = chain("two_way_errors", "filter", "postrouting", Priority.GUARDS)
-    return ruleset_of([base], rules("two_way_errors", listed))
+    astray = f"ct state related ct direction original oifname != {interfaces(tunnels)}"
+    drops = [f"{astray} {match} drop" for match in _leaving_from(pool_addresses)]
+    return ruleset_of(base_chain("two_way_errors", "filter", "postrouting", Priority.GUARDS, drops))
 
 
 def edge_choice_rules(
@@ -106,52 +108,32 @@ def edge_choice_rules(
     """
     if not forwards or len(tunnels) < 2:
         return None
-    reply = is_(_DIRECTION, "reply")
-    entry = [[match, {"goto": {"target": "two_way_flow"}}] for match in _leaving_from(x.address for x in forwards)]
-    flow = [[reply, *_at_host(each, "d"), {"jump": {"target": "two_way_learn"}}] for each in forwards]
+    entry = [f"{match} goto two_way_flow" for match in _leaving_from(each.address for each in forwards)]
+    flow = [f"ct direction reply {_to_host(each)} jump two_way_learn" for each in forwards]
     # The usual rules have taken the peer's packet for a reply that must go into the tunnel.
-    from_edge = is_(meta("iifname"), one_of(sorted(each.device for each in tunnels)))
-    flow += [[reply, from_edge, _set_bits(meta("mark"), 0, mask)], [from_edge, _ACCEPT]]
+    from_edge = f"iifname {interfaces(each.device for each in tunnels)}"
+    flow += f"ct direction reply {from_edge} {set_bits('meta mark', 0, mask)}", f"{from_edge} accept"
     for each in tunnels:
         if each.device not in avoided:
-            flow.append([is_({"&": [_CT_MARK, mask]}, each.mark), _set_bits(meta("mark"), each.mark, mask)])
-    learn = [[is_(meta("iifname"), each.device), _set_bits(_CT_MARK, each.mark, mask)] for each in tunnels]
-    chains = [chain("two_way_edges", "filter", "prerouting", Priority.AFTER_DNAT)]
-    listed = [*rules("two_way_edges", entry), *rules("two_way_flow", flow), *rules("two_way_learn", learn)]
+            flow.append(f"ct mark & {mask:#x} == {each.mark:#x} {set_bits('meta mark', each.mark, mask)}")
+    learn = [f"iifname {quoted(each.device)} {set_bits('ct mark', each.mark, mask)}" for each in tunnels]
+    chains = [base_chain("two_way_edges", "filter", "prerouting", Priority.AFTER_DNAT, entry)]
     if with_output:
-        chains.append(chain("two_way_output", "route", "output", Priority.AFTER_DNAT))
-        listed += rules("two_way_output", entry)
-    return ruleset_of([*chains, *regular_chains("two_way_flow", "two_way_learn")], listed)
+        chains.append(base_chain("two_way_output", "route", "output", Priority.AFTER_DNAT, entry))
+    return ruleset_of(*chains, Chain("two_way_flow", flow), Chain("two_way_learn", learn))
 
 
-def _leaving_from(pool_addresses: Iterable[str]) -> Iterator[Json]:
+def _leaving_from(pool_addresses: Iterable[str]) -> Iterator[str]:
     """Yield, for each IP version, a match of the flows whose source NAT gave them one of these addresses."""
     ordered = sorted(set(pool_addresses), key=lambda each: (len(each), each))
-    for version in (4, 6):
-        if same := [each for each in ordered if (":" in each) == (version == 6)]:
-            yield is_(_tracked("reply", version, "daddr"), one_of(same))
+    return (f"ct reply {ip} daddr {operand}" for ip, operand in by_family(ordered).items())
 
 
-def _at_host(forward: Forward, end: str) -> Rule:
-    """Match the service's address and ports as a packet's source (`s`) or destination (`d`)."""
+def _from_host(forward: Forward) -> str:
     ports = host_ports(forward)
-    host = is_(address(forward.version, f"{end}addr"), forward.to)
-    return [host, is_(port(forward.protocol, f"{end}port"), span(ports[0], ports[-1]))]
+    return f"{source(forward.to)} {source_ports(forward.protocol, ports[0], ports[-1])}"
 
 
-def _tracked(direction: str, version: int, field: str) -> Json:
-    return {"ct": {"key": f"{family(version)} {field}", "dir": direction}}
-
-
-def _snat(version: int, to: str, to_port: Json | int) -> Json:
-    """With the port stated, the kernel drops a packet that cannot have it, instead of choosing another for good."""
-    return {"snat": {"family": family(version), "addr": to, "port": to_port}}
-
-
-def _set_bits(key: Json, value: int, mask: int) -> Json:
-    kept = {"&": [key, ~mask & 0xFFFFFFFF | value]}
-    return _assign(key, {"|": [kept, value]} if value else kept)
-
-
-def _assign(key: Json, value: object) -> Json:
-    return {"mangle": {"key": key, "value": value}}
+def _to_host(forward: Forward) -> str:
+    ports = host_ports(forward)
+    return f"{destination(forward.to)} {destination_ports(forward.protocol, ports[0], ports[-1])}"

@@ -161,8 +161,9 @@ def _merge_rulesets(rulesets: tuple[tuple[str, str], ...]) -> tuple[str | None, 
         return (rulesets[0][1] if rulesets else None), {}
     resolver = _ConflictResolver()
     parts = {controller: outline_of(ruleset) for controller, ruleset in rulesets}
-    chains = resolver.resolve("nft chain", {controller: part.chains.items() for controller, part in parts.items()})
-    return assembled(chains, list(parts.values())), resolver.conflicts
+    declared = {name: [(chain, (chain, hook)) for chain, hook in part.hooks.items()] for name, part in parts.items()}
+    hooks = dict(resolver.resolve("nft chain", declared))
+    return assembled(hooks, list(parts.values())), resolver.conflicts
 
 
 class _ConflictResolver:

@@ -15,7 +15,7 @@ from dataplane.nft.allow_lists import allow_list_rules, set_name
 from dataplane.nft.generation import generation_rules, tunnel_group
 from dataplane.nft.list_table import ListTable
 from dataplane.nft.owned import RulesRefused
-from dataplane.nft.rules import Json
+from dataplane.nft.rules import Chain
 from dataplane.nft.tunnel_match import is_in_group
 from fsm.keys import DesiredKey
 from fsm.numbers import DeviceGroup
@@ -133,11 +133,10 @@ class AddressLists(Controller):
                     lost.add(name)
             await self._table.ensure_rules(partial(self._rules, lost))
 
-    def _rules(self, lost: Collection[str], sets: Collection[str]) -> list[Json]:
+    def _rules(self, lost: Collection[str], sets: Collection[str]) -> list[Chain]:
         """A port admits no new client while its deny list is `lost` or incomplete, as after a flush."""
         prefix, whole = self._config.wireguard.interface_prefix, set(sets).difference(lost)
-        chains, rules = allow_list_rules(self._filtered, self._hairpin, prefix, self.loaded, whole)
-        return chains + rules
+        return allow_list_rules(self._filtered, self._hairpin, prefix, self.loaded, whole)
 
     async def after_apply(self) -> None:
         """Save new lists, and remove what no pool uses any more."""

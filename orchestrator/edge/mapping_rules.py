@@ -4,8 +4,11 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from dataplane.nft.forwarding import mapping_rules
-from dataplane.nft.matches import address, port, span
-from dataplane.nft.rules import chain, is_, joined, rules, ruleset_of
+from dataplane.nft.matches import (
+    destination,
+    destination_ports,
+)
+from dataplane.nft.rules import base_chain, joined, ruleset_of
 from fsm.numbers import Priority
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
@@ -52,9 +55,8 @@ class MappingRules:
 
 def _closing_rules(mappings: Sequence[PortMapping]) -> str | None:
     """A filter also guards the pool address, which may be routed. These rules need no module."""
-    ends = ((x, is_(port(x.protocol, "dport"), span(x.port, x.end_port))) for x in mappings)
-    listed = rules("refused", ([is_(address(x.version, "daddr"), x.to), ports, {"drop": None}] for x, ports in ends))
-    return ruleset_of([chain("refused", "filter", "prerouting", Priority.ALLOW_LISTS)], listed) if listed else None
+    drops = [f"{destination(x.to)} {destination_ports(x.protocol, x.port, x.end_port)} drop" for x in mappings]
+    return ruleset_of(base_chain("refused", "filter", "prerouting", Priority.ALLOW_LISTS, drops)) if drops else None
 
 
 def port_request(mapping: PortMapping) -> Request:

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from dataplane.errors import DataplaneError
 from dataplane.nft.allow_lists import gateway_list_rules, set_name
 from dataplane.nft.list_table import ListTable
-from dataplane.nft.rules import Json
+from dataplane.nft.rules import Chain
 from fsm.keys import DesiredKey
 from fsm.records import SCHEMA, TunnelConfig
 from fsm.records.address_lists import LIST_TYPE, Ranges
@@ -130,7 +130,7 @@ class EdgeFilters(Controller):
     async def _is_whole(self, name: str, digest: str, version: int) -> bool:
         return digest in self._ranges and await self._table.is_loaded(name, self._ranges[digest], version)
 
-    def _rules(self, filters: Mapping[str, GatewayFilter], sets: Collection[str]) -> list[Json]:
+    def _rules(self, filters: Mapping[str, GatewayFilter], sets: Collection[str]) -> list[Chain]:
         devices, ordered = self._devices(), (filters[pool] for pool in sorted(filters))
         pairs = [([devices[edge] for edge in each.edges if edge in devices], each.port_mappings) for each in ordered]
         return gateway_list_rules(pairs, sorted(self._exempt()), sets)

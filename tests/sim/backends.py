@@ -5,11 +5,12 @@ K2  The pool moves only if the story says so.
 K3  At rest, clients get the primary if any gateway reaches it, and otherwise the backup if any reaches that.
 """
 
-import json
+import re
 from contextlib import contextmanager
 from dataclasses import replace
 from random import Random
 
+from dataplane.nft.rules import outline_of
 from dataplane.probe.service import CheckResult
 from fsm.backend.table import HOLD_DOWN_S, MAX_WAIT_S
 from fsm.records.forwarding import Forward
@@ -38,11 +39,8 @@ class BackendProbe:
 
 
 def destination(gateway, requested):
-    rules = (
-        each["rule"] for each in json.loads(gateway.kernel.ruleset or '{"nftables": []}')["nftables"] if "rule" in each
-    )
-    found = (x["expr"] for x in rules if x["chain"] == "forwards" and f'"{requested}"' in json.dumps(x["expr"]))
-    return next((expr[-1]["dnat"]["addr"] for expr in found), None)
+    rules = outline_of(gateway.kernel.ruleset or "").rules.get("forwards", ())
+    return next((re.search(r"dnat ip to ([\d.]+)", rule)[1] for rule in rules if f"daddr {requested} " in rule), None)
 
 
 class BackendSite(ShardInstallation):

@@ -270,7 +270,8 @@ class InvariantChecker:
             if edge.agent is not None and edge.agent.state.detours:
                 found.append(f"S4: {edge.name} still has a detour for {', '.join(edge.agent.state.detours)}")
             tables = {route.table for route in edge.kernel.state.routes if route.prefix.startswith(world.PUBLIC)}
-            if tables.difference(map(TABLES.of_shard, range(MAX_SPREAD))) or '"kept_' in (edge.kernel.ruleset or ""):
+            keeps_flows = "chain kept_" in (edge.kernel.ruleset or "")
+            if tables.difference(map(TABLES.of_shard, range(MAX_SPREAD))) or keeps_flows:
                 found.append(f"S4: {edge.name} has rules or routes for a former owner")
         return found or self._differences(records)
 

@@ -3,14 +3,14 @@
 It interprets only the expressions that those chains use, and raises on any other.
 """
 
+import re
 from dataclasses import dataclass
 from functools import lru_cache, reduce
 from ipaddress import ip_address
-from operator import and_, or_
-from socket import IPPROTO_TCP
+from operator import or_
 
 from dataplane.model import TABLE_MAIN
-from dataplane.nft.rules import parts_of
+from dataplane.nft.rules import outline_of
 from dataplane.nft.spread import jhash
 from fsm.overlap import span
 
@@ -18,6 +18,16 @@ CHAINS = ("kept", "spread")
 FLAGS = {"fin": 1, "syn": 2, "rst": 4, "ack": 16}
 _ABSENT = object()
 """A field of another protocol. No comparison with it holds."""
+_OPERAND = r"""(?: \{[^}]*\} | \([^)]*\) | \S+ )"""
+_STATEMENT = re.compile(
+    rf"""
+      (?P<verdict> accept | drop | return | counter | (?:jump|goto)\ \w+ )
+    | (?P<target> meta | ct )\ mark\ set\ (?P=target)\ mark\ &\ (?P<kept> \w+ ) (?: \ \|\ (?P<added> \w+ ) )?
+    | (?P<key> jhash\ .+?\ seed\ \d+ | fib\ .+?\ (?:type|oifname|oif) | [io]ifname | @\S+ | \w+\ \w+ )
+      (?: \ &\ (?P<mask> {_OPERAND} ) )? (?: \ (?P<operator> == | != | ! ) )? \ (?P<operand> {_OPERAND} )
+    """,
+    re.VERBOSE,
+)
 
 
 @dataclass
@@ -45,14 +55,25 @@ class Packet:
 @lru_cache(maxsize=16)
 def _parsed(ruleset):
     """Return the base chains' names by hook, in order, and the rules by chain."""
-    chains, listed = parts_of(ruleset) if ruleset else ({}, [])
-    hooks, rules = {}, {}
-    for chain in sorted((each["chain"] for each in chains.values()), key=lambda each: each.get("prio", 0)):
-        if chain["name"].startswith(CHAINS):
-            hooks.setdefault(chain.get("hook"), []).append(chain["name"])
-    for each in listed:
-        rules.setdefault(each["rule"]["chain"], []).append(each["rule"]["expr"])
-    return hooks, rules
+    outline = outline_of(ruleset or "")
+    chains = [name for name in outline.hooks if name.startswith(CHAINS)]
+    places = {name: re.search(r"hook (\w+) priority (-?\d+)", outline.hooks[name]) for name in chains}
+    hooks = {}
+    for name in sorted(filter(places.get, chains), key=lambda name: int(places[name][2])):
+        hooks.setdefault(places[name][1], []).append(name)
+    return hooks, {name: [_statements(rule) for rule in outline.rules[name]] for name in chains}
+
+
+@lru_cache(maxsize=4096)
+def _statements(rule):
+    found = list(_STATEMENT.finditer(rule))
+    assert " ".join(each[0] for each in found) == rule, rule
+    return found
+
+
+def _number(text):
+    """Read a number, or TCP flags."""
+    return reduce(or_, (FLAGS.get(each) or int(each, 0) for each in text.strip("()").split(" | ")))
 
 
 def _contains(prefix, address):
@@ -61,16 +82,14 @@ def _contains(prefix, address):
 
 
 def _is_among(value, operand):
-    match operand:
-        case {"set": members}:
-            return any(_is_among(value, each) for each in members)
-        case {"prefix": {"addr": address, "len": length}}:
-            return _contains(f"{address}/{length}", value)
-        case {"range": [first, last]}:
-            return first <= value <= last
-        case {"|": flags}:
-            return value == sum(FLAGS[each] for each in flags)
-    return operand in value if isinstance(value, set) else value == FLAGS.get(operand, operand)
+    if operand.startswith("{"):
+        return any(_is_among(value, each) for each in operand.strip("{ }").split(", "))
+    if isinstance(value, set):
+        return operand in value
+    if isinstance(value, int):
+        first, _, last = operand.partition("-")
+        return _number(first) <= value <= _number(last or first)
+    return _contains(operand, value) if operand[0].isdigit() else value == operand.strip('"')
 
 
 class EdgePath:
@@ -104,45 +123,49 @@ class EdgePath:
         """Return "accept" or "drop", or None at the end of the chain."""
         for rule in self._rules.get(chain, ()):
             for statement in rule:
-                ((kind, body),) = statement.items()
-                if kind == "match":
-                    if not self._matches(body, packet):
+                if statement["key"]:
+                    if not self._matches(statement, packet):
                         break
-                elif kind == "mangle":
-                    (packet.entry if "ct" in body["key"] else packet).mark = self._value(body["value"], packet)
-                elif kind in ("jump", "goto"):
-                    if (verdict := self._run(body["target"], packet)) or kind == "goto":
+                elif statement["target"]:
+                    marked = packet.entry if statement["target"] == "ct" else packet
+                    marked.mark = marked.mark & _number(statement["kept"]) | _number(statement["added"] or "0")
+                else:
+                    kind, _, target = statement["verdict"].partition(" ")
+                    if target and ((verdict := self._run(target, packet)) or kind == "goto"):
                         return verdict
-                elif kind != "counter":
-                    return {"accept": "accept", "drop": "drop", "return": None}[kind]
+                    if kind in ("accept", "drop", "return"):
+                        return None if kind == "return" else kind
         return None
 
     def _matches(self, match, packet):
-        value = self._value(match["left"], packet)
-        return value is not _ABSENT and _is_among(value, match["right"]) == (match["op"] in ("==", "in"))
+        if (value := self._value(match["key"], packet)) is _ABSENT:
+            return False
+        if match["mask"]:
+            value &= _number(match["mask"])
+        elif match["key"] == "tcp flags":  # without a mask, nft tests for any of them
+            return bool(value & _number(match["operand"]))
+        return _is_among(value, match["operand"]) == (match["operator"] in (None, "=="))
 
-    def _value(self, expression, packet):
-        match expression:
-            case {"&": operands} | {"|": operands}:
-                values = [self._value(each, packet) for each in operands]
-                return reduce(and_ if "&" in expression else or_, values)
-            case {"payload": {"protocol": "ip" | "tcp", "field": name}}:
+    def _value(self, key, packet):
+        match key.split():
+            case ["ip" | "tcp", name] | ["meta", "mark" as name] | ["iifname" | "oifname" as name]:
                 return getattr(packet, name)
-            case {"payload": _}:
+            case ["ip6" | "udp" | "icmp" | "icmpv6", _]:
                 return _ABSENT
-            case {"meta": {"key": name}}:
-                return IPPROTO_TCP if name == "l4proto" else getattr(packet, name)
-            case {"ct": {"key": name}}:
+            case [raw] if raw.startswith("@th,"):
+                return _ABSENT
+            case ["meta", "l4proto"]:
+                return "tcp"
+            case ["ct", name]:
                 status = {"confirmed", "seen-reply", "assured"} if packet.entry.is_confirmed else {"new"}
                 fields = {"mark": packet.entry.mark, "direction": packet.direction, "status": status, "state": status}
                 return fields[name]
-            case {"jhash": {"mod": modulus, "seed": seed, "expr": inner}}:
-                address = self._value(inner, packet)
-                return address if address is _ABSENT else jhash(ip_address(address).packed, seed) * modulus >> 32
-            case {"fib": {"result": "type"}}:
+            case ["jhash", *field, "mod", modulus, "seed", seed]:
+                if (address := self._value(" ".join(field), packet)) is _ABSENT:
+                    return _ABSENT
+                return jhash(ip_address(address).packed, int(seed)) * int(modulus) >> 32
+            case ["fib", _, "type"]:
                 return "unicast"
-            case {"fib": {"result": "oifname", "flags": ["saddr", "mark"]}}:
+            case ["fib", "saddr", ".", "mark", "oifname"]:
                 return self._route(packet.saddr, packet.mark)
-            case int() | str():
-                return FLAGS.get(expression, expression)
-        raise NotImplementedError(expression)
+        raise NotImplementedError(key)

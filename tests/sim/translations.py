@@ -3,11 +3,12 @@
 Every tenant sends all the time. A flow that one gateway admits gets a replica on every other, whatever its agent does.
 """
 
+import re
 from functools import lru_cache
 from ipaddress import IPv6Address, ip_address
 from typing import NamedTuple
 
-from dataplane.nft.rules import parts_of
+from dataplane.nft.rules import outline_of
 from dataplane.probe.tenant import HOST_STATE
 from dataplane.sync.translations import Translation
 from orchestrator.egress.state import DEVICE
@@ -25,18 +26,12 @@ class Flow(NamedTuple):
 @lru_cache(maxsize=256)
 def _nat(ruleset):
     """Return a ruleset's inner address by zone, the inner addresses that it admits, and its public one by prefix."""
-    zones, admitted, public = {}, set(), {}
-    for item in parts_of(ruleset)[1] if ruleset else ():
-        chain, parts = item["rule"]["chain"], item["rule"]["expr"]
-        matches = [part["match"] for part in parts if "match" in part]
-        to = parts[-1].get("snat", {}).get("addr")
-        if isinstance(to, dict):
-            zones |= dict(to["map"]["data"]["set"])
-        elif to and isinstance(source := matches[1]["right"], dict) and "prefix" in source:
-            public[source["prefix"]["addr"].rpartition(".")[0]] = to
-        elif chain == "egress_first" and matches and matches[-1]["op"] == "!=":
-            sources = matches[-1]["right"]
-            admitted.update(sources["set"] if isinstance(sources, dict) else [sources])
+    outline = outline_of(ruleset or "")
+    translations, first = ("\n".join(outline.rules.get(chain, ())) for chain in ("egress_translate", "egress_first"))
+    used = " ".join(each for each in outline.maps if f"@{each.split()[1]}" in translations)
+    zones = {int(zone): inner for zone, inner in re.findall(r"(\d+) : ([\da-f.:]+)", used)}
+    public = dict(re.findall(r"ip saddr ([\d.]+)\.\d+/\d+ .*snat ip to ([\d.]+)", translations))
+    admitted = set(re.findall(r"[\da-f.:]+", " ".join(re.findall(r"saddr != (.+) counter drop", first))))
     return zones, admitted, public
 
 

@@ -20,7 +20,7 @@ from dataplane.diff import AddRule
 from dataplane.host.namespace import in_namespace
 from dataplane.host.programs import path_of
 from dataplane.netlink.netlink import Netlink
-from dataplane.nft.rules import normalise, parts_of, transaction
+from dataplane.nft.table import transaction
 
 FIN, SYN, ACK = 0x01, 0x02, 0x10
 ICMP_TYPES = {
@@ -117,12 +117,7 @@ class Router(ExitStack):
         self.run("ip", f"-{self.version}", "-batch", "-", text="\n".join(commands))
 
     def load(self, ruleset):
-        self.run("nft", "-j", "-f", "-", text=transaction(ruleset))
-
-    def listed_differently(self, ruleset):
-        """Return the rules that a restarted agent would not recognise. TCP flags vary with nft's version."""
-        _, listed = parts_of(normalise(self.run("nft", "-j", "list table inet bgplb")))
-        return [each for each in parts_of(ruleset)[1] if each not in listed and "flags" not in str(each)]
+        self.run("nft", "-f", "-", text=transaction("inet bgplb", ruleset))
 
     async def add_rules(self, rules):
         wanted = dict.fromkeys(rules)

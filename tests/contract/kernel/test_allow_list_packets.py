@@ -30,7 +30,7 @@ def ruleset(*mappings, source_nat=()):
 def test_each_restricted_port_admits_its_own_list_at_the_public_and_the_pool_address(edge, at):
     ssh = restricted(at, "tcp", at.friend)
     opened = replace(ssh, address=at.second, to=at.other_pool, sources=())
-    assert allow_list_rules([opened], (), "t") == ([], [])
+    assert allow_list_rules([opened], (), "t") == []
     edge.load(ruleset(opened, ssh, restricted(at, "udp", at.stranger)))
     for target in (at.public, at.pool):
         for protocol, listed, other in ((tcp, at.friend, at.stranger), (udp, at.stranger, at.friend)):

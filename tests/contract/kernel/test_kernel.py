@@ -225,6 +225,6 @@ async def test_rejected_nft_ruleset_leaves_the_previous_ruleset_in_place(namespa
     kernel = LinuxKernel.of(namespace)
     await kernel.nft.apply(RULES)
     with pytest.raises(KernelRefused, match="nft"):
-        await kernel.nft.apply(RULES.replace('"maxseg"', '"no-such-option"'))
+        await kernel.nft.apply(RULES.replace("maxseg", "no-such-option"))
     assert await kernel.nft.read() == RULES
     await kernel.close()

@@ -57,7 +57,6 @@ def test_exactly_the_guarded_prefixes_get_the_mark(length, last):
     ruleset = marking_rules([str(block), "10.79.9.1/32"])
     with Router(4, {"t0": ["10.79.0.0/16"], "eth0": ["default"]}, []) as router:
         router.load(ruleset)
-        assert router.listed_differently(ruleset) == []
         router.add_foreign_rule("filter hook forward priority 0", "meta mark 0 drop")
         for address in (first + 3, first + 4, first + last, first + last + 1, ip_address("10.79.9.1")):
             is_guarded = address in block or str(address) == "10.79.9.1"

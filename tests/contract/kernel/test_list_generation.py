@@ -101,7 +101,6 @@ async def test_only_a_copy_with_the_present_lists_serves(agent, at):
 async def test_a_restart_and_a_new_tunnel_refuse_no_client(agent, edge, at):
     await agent.expose(sources=prefixes(at.friend))
     group, ruleset = agent.group(), agent.in_kernel
-    assert not edge.listed_differently(ruleset)
     agent.restart()
     await agent.expose(sources=prefixes(at.friend))
     assert agent.in_kernel == ruleset

@@ -7,11 +7,17 @@ from unittest.mock import AsyncMock, Mock
 from dataplane.nft import owned, program
 from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.path_table import Handshakes
-from dataplane.nft.rules import chain, joined, regular_chains, rules, ruleset_of
-from dataplane.nft.table import Nft
+from dataplane.nft.rules import Chain, base_chain, joined, ruleset_of
+from dataplane.nft.table import UNKNOWN, Nft
 from tests.support.kernel.namespaces import as_own_namespace, inside, need
 
-RULESET = ruleset_of([chain("input", "filter", "input", 0)], rules("input", [[{"accept": None}]]))
+RULESET = ruleset_of(base_chain("input", "filter", "input", 0, ["accept"]))
+
+
+def listed_rules(namespace):
+    """Return the lines of the listing that have a rule or a chain's name."""
+    lines = map(str.strip, inside(namespace, "nft", "list table inet bgplb").stdout.splitlines()[1:])
+    return [line for line in lines if line not in ("", "}") and not line.startswith("type ")]
 
 
 async def test_an_unchanged_table_is_not_listed_and_a_changed_one_is_repaired(namespace, monkeypatch):
@@ -25,25 +31,36 @@ async def test_an_unchanged_table_is_not_listed_and_a_changed_one_is_repaired(na
                 assert not await nft.ensure(RULESET)
             assert inside(namespace, "nft", change).returncode == 0
             assert await nft.ensure(RULESET), change
-            assert await Nft(namespace).read() == RULESET
+            assert listed_rules(namespace) == ["chain input {", "accept"]
+
+
+async def test_the_table_of_an_earlier_process_is_replaced_once_in_one_transaction(namespace):
+    need("nft")
+    nft, generation = Nft(namespace), owned.OwnedTable("inet bgplb", namespace).generation
+    assert await nft.read() is None
+    await Nft(namespace).ensure(RULESET)
+    before = int.from_bytes(generation())
+    assert await nft.read() == UNKNOWN
+    assert [await nft.ensure(RULESET), await nft.ensure(RULESET)] == [True, False]
+    assert (await nft.read(), int.from_bytes(generation())) == (RULESET, before + 1)
 
 
 async def test_a_dropped_chain_and_a_new_first_rule_leave_the_other_chains_in_place(namespace):
     def ruleset(*first):
-        return joined(RULESET, ruleset_of(regular_chains("more"), rules("more", [*first, [{"return": None}]])))
+        return joined(RULESET, ruleset_of(Chain("more", [*first, "return"])))
 
     def handles():
         return owned.OwnedTable("inet bgplb", namespace).content().handles["input"]
 
     need("nft")
-    jumping = [chain("output", "filter", "output", 0), *regular_chains("target")]
-    dropped = ruleset_of(jumping, rules("output", [[{"jump": {"target": "target"}}]]))
+    dropped = ruleset_of(base_chain("output", "filter", "output", 0, ["jump target"]), Chain("target", []))
     nft = Nft(namespace)
     await nft.ensure(joined(dropped, ruleset()))
     before = handles()
-    for changed in ruleset(), ruleset([{"drop": None}]):
-        assert await nft.ensure(changed)
-        assert (await Nft(namespace).read(), handles()) == (changed, before)
+    for first in [], ["drop"]:
+        assert await nft.ensure(ruleset(*first))
+        assert listed_rules(namespace) == ["chain input {", "accept", "chain more {", *first, "return"]
+        assert handles() == before
 
 
 def test_own_loads_cause_no_reading_of_other_tables_and_hide_no_foreign_change(namespace, monkeypatch):

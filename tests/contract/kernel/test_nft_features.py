@@ -10,8 +10,8 @@ from dataplane.errors import KernelRefused
 from dataplane.host import programs
 from dataplane.nft import features, inventory, program
 from dataplane.nft.features import CT, CT_COUNT, CT_MARK, FEATURES, FIB, JHASH, TABLES, advice, missing, used_by
-from dataplane.nft.rules import transaction
 from dataplane.nft.spread import spread_rules
+from dataplane.nft.table import transaction
 from dataplane.probe.responder import ProbeNamespace
 from tests.support.kernel import nft_samples
 from tests.support.kernel.namespaces import inside, need
@@ -24,13 +24,12 @@ BUILT_IN = {"bitwise", "byteorder", "cmp", "dynset", "exthdr", "immediate", "loo
 """The expressions that are part of nf_tables itself, as `nft --debug=netlink` names them."""
 KINDS = {"hash": "jhash", "masq": "masquerade", "connlimit": "ct count", "objref": "named counter", "notrack": "ct"}
 """The features whose names differ from those of their expressions."""
-SPREAD = transaction(spread_rules({"192.0.2.0/28": 2}, 0x70, ["bgplb-g0"]))
+SPREAD = transaction("inet bgplb", spread_rules({"192.0.2.0/28": 2}, 0x70, ["bgplb-g0"]))
 
 
 async def compiled(script, namespace):
     """The names of the features that nft sends to the kernel for a script."""
-    options = ["-j"] if script.startswith("{") else []
-    code = await programs.run("nft", *options, "-c", "--debug=netlink", "-f", "-", stdin=script, namespace=namespace)
+    code = await programs.run("nft", "-c", "--debug=netlink", "-f", "-", stdin=script, namespace=namespace)
     names = {KINDS.get(kind, kind) for kind in set(re.findall(r"\[ ([a-z]\w+) ", code)) - BUILT_IN}
     return names | {f"ct {key}" for key in re.findall(r"\[ ct (?:load|set) (mark|zone|label|secmark)", code)}
 

@@ -16,11 +16,13 @@ from dataplane.nft import counters, device_pins, inventory, path_table, program,
 from dataplane.nft.foreign import MarkUsage
 from dataplane.nft.forwarding import forward_rules
 from dataplane.nft.kept_flows import KeptMarks, KeptPool, Stay, kept_flow_rules
+from dataplane.nft.netlink import Message
 from dataplane.nft.owned import OwnedTable
 from dataplane.nft.path_table import for_edge
-from dataplane.nft.rules import joined, transaction
+from dataplane.nft.rules import joined
+from dataplane.nft.sessions import SessionRules
 from dataplane.nft.spread import spread_rules
-from dataplane.nft.table import Nft, has_maps
+from dataplane.nft.table import Nft
 from dataplane.probe.responder import ProbeNamespace
 from fsm.records.finishing import PoolPorts
 from fsm.records.forwarding import Forward
@@ -70,10 +72,8 @@ def text_of(node):
 
 def declares(node):
     """Whether this code builds a base chain, a set or a map."""
-    if isinstance(node, ast.Dict):
-        return bool({"set", "map", "vmap", "meter"} & set(map(text_of, node.keys)))
     if isinstance(node, ast.Call):
-        return (ast.unparse(node.func).rpartition(".")[2], len(node.args)) in (("chain", 4), ("one_of", 1))
+        return ast.unparse(node.func) in ("base_chain", "Map.of", "one_of", "addresses", "interfaces")
     return bool(DECLARATION.search(text_of(node)))
 
 
@@ -86,22 +86,24 @@ async def test_every_table_can_be_listed_by_the_other_version(namespace, use, wr
 
 
 @pytest.mark.parametrize("version", [OLD, NEW])
-async def test_a_changed_table_keeps_its_other_rules_and_equals_a_new_one(namespace, use, version):
+async def test_a_changed_table_is_not_replaced_and_equals_a_new_one(make_namespace, use, version):
     def ruleset(ports):
         forwards = [Forward(f"10.79.0.{port}", "tcp", port, port, "192.168.1.20", 8000 + port) for port in ports]
         return joined(forward_rules(forwards), SHIFTED)
 
-    def handles():
-        return OwnedTable("inet bgplb", namespace).content().handles["forwards"]
+    def table_handle():
+        return OwnedTable("inet bgplb", namespace).content().rows[Message.GET_TABLE]
 
     use(version)
+    namespace, fresh = make_namespace(), make_namespace()
     table = Nft(namespace)
     await table.ensure(ruleset([2, 5]))
-    last = handles()[-1]
+    first = table_handle()
     for ports in [2, 3, 4, 5], [1, 2, 3, 4, 5], [1, 2, 3, 4, 5, 6], [1, 6], [6, 7, 1], [7], [3]:
         assert await table.ensure(ruleset(ports))
-        assert await Nft(namespace).read() == ruleset(ports), ports
-        assert handles()[-1] == last, ports
+        await Nft(fresh).apply(ruleset(ports))
+        assert nft(version, namespace, "list ruleset") == nft(version, fresh, "list ruleset"), ports
+        assert table_handle() == first, ports
     await table.ensure(forward_rules([Forward("10.79.0.3", "tcp", 3, 3, "192.168.1.20", 8003)]))
     assert "map" not in nft(version, namespace, "list table inet bgplb")
 
@@ -196,7 +198,7 @@ async def test_the_old_nft_still_checks_and_opens_the_firewall_and_doctor_names_
 @pytest.mark.parametrize("version", [OLD, NEW])
 async def test_tables_that_a_release_wrote_with_the_new_nft_are_replaced(namespace, use, version):
     use(version)
-    nft(NEW, namespace, "-j", transaction(SHIFTED))
+    nft(NEW, namespace, "table inet bgplb { chain c { tcp dport set tcp dport map { 1 : 2, 3 : 4 }; }; }")
     for module in (path_table, counters, silence):
         nft(NEW, namespace, NEWER_SET.format(module.TABLE))
     assert len(inventory.incompatible_tables(namespace)) == 4
@@ -207,19 +209,21 @@ async def test_tables_that_a_release_wrote_with_the_new_nft_are_replaced(namespa
     assert "5009 : 6009" in nft(OLD, namespace, "list ruleset")
 
 
-async def test_named_maps_mean_the_same_and_a_changed_element_is_repaired(make_namespace, use):
-    use(NEW)
-    ours, anonymous = make_namespace(), make_namespace()
-    for ruleset in filter(has_maps, nft_samples.rulesets("192.0.2.", 32)):
-        await Nft(ours).apply(ruleset)
-        nft(NEW, anonymous, "-j", transaction(ruleset))
-        listings = (nft(NEW, each, "--debug=netlink", "list ruleset") for each in (ours, anonymous))
-        named, plain = (sorted(re.findall(r"element [^\[]+", each)) for each in listings)
-        assert named == plain != []
-    await Nft(ours).apply(SHIFTED)
-    assert not await Nft(ours).ensure(SHIFTED), "a restarted agent keeps its table"
-    nft(NEW, ours, "delete element inet bgplb map0 { 5001 }")
-    assert await Nft(ours).ensure(SHIFTED)
+@pytest.mark.parametrize("version", [OLD, NEW])
+async def test_a_changed_element_of_a_map_is_repaired(namespace, use, version):
+    use(version)
+    table = Nft(namespace)
+    await table.ensure(SHIFTED)
+    nft(version, namespace, f"delete element inet bgplb {SHIFTED.split()[1]} {{ 5001 }}")
+    assert await table.ensure(SHIFTED)
+    assert "5001 : 6001" in nft(version, namespace, "list ruleset")
+
+
+@pytest.mark.parametrize("version", [OLD, NEW])
+async def test_a_name_with_characters_of_the_syntax_stays_one_name(namespace, use, version):
+    use(version)
+    await Nft(namespace).apply(SessionRules("a;}#$b{,'", ()).ruleset())
+    assert """iifname "a;}#$b{,'" accept""" in nft(version, namespace, "list ruleset")
 
 
 @pytest.mark.parametrize("version", [OLD, NEW])

@@ -88,8 +88,7 @@ def test_a_reply_takes_the_home_line_only_if_its_request_did(gateway, at):
 
 
 def test_a_packet_enters_the_tunnel_only_from_the_pool_with_the_longest_prefix(gateway, at):
-    gateway.load(ruleset := outbound_rules([WHOLE_LAN, POOL], ["t0"], MASK))
-    assert gateway.listed_differently(ruleset) == []
+    gateway.load(outbound_rules([WHOLE_LAN, POOL], ["t0"], MASK))
     gateway.ip(f"route add {at.internet} dev t0")
     assert gateway.send("lan", at.host, at.internet, tcp(80)) == ("t0", at.pool)
     assert gateway.send("lan", at.neighbour, at.internet, tcp(80)) == ("t0", at.other_pool)

@@ -67,7 +67,7 @@ def lists(namespace):
         ranges = parse_ranges(f"192.0.2.{n}, 198.51.100.0/24")
         name, mapping = set_name(ranges.digest, 4), replace(PORT, allow_lists=(ListRef("list", ranges.digest),))
         await table.ensure_set(name, ranges, 4)
-        await table.ensure_rules(lambda sets: [x for y in allow_list_rules([mapping], (), "t", {}, sets) for x in y])
+        await table.ensure_rules(lambda sets: allow_list_rules([mapping], (), "t", {}, sets))
         return await table.retain_sets({name})
 
     return reconcile

@@ -1,7 +1,6 @@
 """A probe's full path: edge, WireGuard, gateway, DNAT and responder, and the return by packet mark."""
 
 import asyncio
-import json
 import socket
 from collections.abc import Callable
 from dataclasses import replace
@@ -12,6 +11,7 @@ from dataplane.diff import Op, ReplaceRoute, SetLink
 from dataplane.host.namespace import in_namespace
 from dataplane.model import KernelState, Link, Route
 from dataplane.netlink.netlink import Netlink
+from dataplane.nft.rules import assembled, outline_of
 from dataplane.probe.icmp import EchoSocket
 from dataplane.probe.prober import Prober, ProbeState
 from dataplane.probe.responder import ProbeNamespace
@@ -41,9 +41,9 @@ def without_rule(wanted: KernelState) -> KernelState:
 
 def without_mark(wanted: KernelState) -> KernelState:
     """The nftables rules of the chain that marks connections and answers are gone."""
-    ruleset = json.loads(wanted.nft or "")
-    kept = [item for item in ruleset["nftables"] if item.get("rule", {}).get("chain") != "prerouting"]
-    return replace(wanted, nft=json.dumps({"nftables": kept}))
+    outline = outline_of(wanted.nft or "")
+    without = outline._replace(rules=outline.rules | {"prerouting": []})
+    return replace(wanted, nft=assembled(outline.hooks, [without]))
 
 
 @pytest.mark.parametrize("version", [4, 6])

@@ -1,12 +1,10 @@
 """A minimal host has no /etc/protocols, from which nft takes most protocol names, both to read and to print them."""
 
-import json
-
 import pytest
 
 from dataplane.nft.egress import GatewayEgressRules, SnatMapping
 from dataplane.nft.return_routes import return_route_rules
-from dataplane.nft.rules import normalise, transaction
+from dataplane.nft.table import transaction
 from fsm.records.forwarding import Forward
 from tests.support.kernel.namespaces import inside, need
 
@@ -18,19 +16,15 @@ RULESETS = {
 }
 
 
-def protocol_matches(ruleset):
-    expressions = (each for item in json.loads(ruleset)["nftables"] for each in item.get("rule", {}).get("expr", ()))
-    return [each for each in expressions if "l4proto" in json.dumps(each)]
-
-
 @pytest.mark.parametrize("name", RULESETS)
-def test_rules_load_without_the_file_and_read_back_alike_with_it(namespace, tmp_path, name):
+def test_rules_load_without_the_file_and_mean_the_same(namespace, tmp_path, name):
     need("nft")
-    commands, listing = tmp_path / "commands.json", "nft -j list table inet bgplb"
-    commands.write_text(transaction(RULESETS[name]))
-    hidden = "[ ! -e /etc/protocols ] || mount --bind /dev/null /etc/protocols"  # `ip netns exec` has its own mounts
-    without = inside(namespace, "sh", "-ec", f"{hidden}; nft -j -f {commands}; {listing}")
-    assert without.returncode == 0, without.stderr
-    assert (expected := protocol_matches(RULESETS[name]))
-    for done in (without, inside(namespace, *listing.split())):
-        assert protocol_matches(normalise(done.stdout)) == expected
+    (script := tmp_path / "rules.nft").write_text(transaction("inet bgplb", RULESETS[name]))
+    listings = []
+    # `ip netns exec` has its own mounts.
+    for preparation in ("[ ! -e /etc/protocols ] || mount --bind /dev/null /etc/protocols", "true"):
+        done = inside(namespace, "sh", "-ec", f"{preparation}; nft -f {script}; nft --numeric-protocol list ruleset")
+        assert done.returncode == 0, done.stderr
+        listings.append(done.stdout)
+    assert "l4proto" in RULESETS[name]
+    assert listings[0] == listings[1]

@@ -237,9 +237,8 @@ async def test_gateway_never_claims_a_session_address_used_by_another_lan_device
         ]
         assert seen == set(ADDRESSES) - {address}
         await gateway.controller._refresh()
-        assert [each for each in ADDRESSES if f'"{each}"' in gateway.controller.desired_state().kernel.nft] == list(
-            seen
-        )
+        words = gateway.controller.desired_state().kernel.nft.split()
+        assert [each for each in ADDRESSES if each in words] == list(seen)
         give_to_neighbour(hosts, "del", address)
         await eventually(lambda: not address_conflicts(gateway) and held() == ADDRESSES, "the free address", 30)
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import pytest
 
 from dataplane.nft.egress import ComputeEgressRules, GatewayEgressRules, SnatMapping
-from dataplane.nft.rules import parts_of
+from dataplane.nft.rules import outline_of
 from dataplane.nft.sessions import SessionNat, SessionRules
 from dataplane.nft.table import Nft
 from tests.support.kernel.namespaces import announce_address, ip, need
@@ -43,8 +43,8 @@ RULES: dict[str, SessionRules | GatewayEgressRules | ComputeEgressRules] = {
 
 
 def test_number_of_per_packet_nft_rules_does_not_grow_with_the_number_of_pools() -> None:
-    _, listed = parts_of(RULES["many pools"].ruleset())
-    assert sum(each["rule"]["chain"].startswith("transit") for each in listed) == 4
+    rules = outline_of(RULES["many pools"].ruleset()).rules
+    assert len(rules["transit"]) + len(rules["transit_output"]) == 4
 
 
 @pytest.mark.root

@@ -11,7 +11,7 @@ import pytest
 from dataplane.conntrack import query, wire
 from dataplane.netlink.transport import NETLINK_NETFILTER, NetlinkSocket
 from dataplane.nft.forwarding import forward_rules, mapping_rules
-from dataplane.nft.rules import parts_of, ruleset_of
+from dataplane.nft.rules import joined
 from dataplane.nft.table import Nft
 from dataplane.nft.tunnel_filter import closed_filter, edge_filter, gateway_filter, target_filter
 from dataplane.probe.service import attempt, by_node_port
@@ -56,9 +56,7 @@ class Network:
         ip("-n", self.host, "route", "add", address, "via", via)
 
     async def apply(self, *rulesets):
-        parts = [parts_of(each) for each in rulesets]
-        chains = [chain for named, _ in parts for chain in named.values()]
-        await Nft(self.host).ensure(ruleset_of(chains, [rule for _, rules in parts for rule in rules]))
+        await Nft(self.host).ensure(joined(*rulesets))
 
     def socket(self, namespace, kind=socket.SOCK_STREAM, protocol=0):
         made = self._stack.enter_context(socket_in(namespace, self.family, kind, protocol))
@@ -227,19 +225,3 @@ async def test_an_edge_forwards_the_icmp_errors_that_a_gateway_sends_as_a_router
     client.settimeout(3)  # a new namespace has no ICMP credit for a moment
     client.bind((net.public, 0))
     assert client.connect_ex((net.pool, 80)) in (errno.EHOSTUNREACH, errno.EACCES)
-
-
-async def test_a_restarted_agent_recognises_its_rules(make_namespace):
-    need("nft")
-    namespace, ends = make_namespace(), tunnel_ends(["t0", "t1"], ["10.77.0.1", "10.77.0.3", "fd77::1"])
-    if " v1.0." not in inside(namespace, "nft", "--version").stdout:
-        pytest.skip("needs nft 1.0: later versions list TCP flags in another form, which costs one rewrite at a start")
-    pools = ["192.0.2.1/32", "192.0.2.2/32", "192.0.2.128/25", "2001:db8::/64"]
-    targets = [Target.parse(each) for each in ("gateway:80", "10.0.0.0/8/udp", "[fd00::1]:1-9/tcp", "10.1.1.1")]
-    for ruleset in (
-        gateway_filter(ends, pools),
-        edge_filter(ends, ["10.77.0.2"], pools, ["10.20.0.0/24"]),
-        target_filter(ends, "p", targets),
-    ):
-        await Nft(namespace).apply(ruleset)
-        assert await Nft(namespace).read() == ruleset

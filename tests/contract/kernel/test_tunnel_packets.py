@@ -5,8 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dataplane.nft.matches import port
-from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, is_
+from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel
 from dataplane.nft.tunnel_filter import TunnelEnds, closed_filter, edge_filter, gateway_filter, target_filter
 from fsm.targets import Target
 from tests.contract.kernel.router import ACK, FIN, SYN, Router, packet, tcp, udp
@@ -53,7 +52,7 @@ def check_gateway_end(host, at):
 
 
 def test_a_gateway_admits_pools_translated_requests_replies_and_tunnel_traffic(host, at, ends):
-    host.load(gateway_filter(ends, [at.pool], [[is_(port("tcp", "dport"), 8080)]]))
+    host.load(gateway_filter(ends, [at.pool], ["tcp dport 8080"]))
     for tunnel in ends.devices:
         assert host.send(tunnel, at.client, at.pool, tcp(22))
         assert not host.send(tunnel, at.client, at.server, tcp(22))
@@ -72,14 +71,15 @@ def test_a_gateway_filters_invalid_and_untracked_packets_too(host, at, ends):
         assert not host.send("t0", at.client, at.own, segment)
 
 
-def test_joined_prefixes_admit_no_neighbour_and_are_listed_as_they_were_written(host, at, ends):
+def test_joined_prefixes_admit_no_neighbour_and_take_the_fewest_elements(host, at, ends):
     first = ip_address(at.pool)
     singles = [1, 2, 4, 8, 9, 12, 13, 14, 17]
     block = f"{first + 16}/{first.max_prefixlen - 2}"
     ruleset = gateway_filter(ends, [block, *(str(first + n) for n in singles), "203.0.113.1", "2001:db8:f::1"])
     host.load(ruleset)
     assert {n for n in range(22) if host.send("t0", at.client, str(first + n), udp(53))} == {*singles, *range(16, 20)}
-    assert host.listed_differently(ruleset) == []
+    pair = f"{first + 8}/{first.max_prefixlen - 1}"
+    assert f"{first + 1}-{first + 2}, {first + 4}, {pair}, {first + 12}-{first + 14}, {block}" in ruleset
 
 
 def test_an_edge_passes_only_apparent_replies_to_its_private_networks(host, at, ends):
@@ -100,21 +100,19 @@ def test_an_edge_passes_only_apparent_replies_to_its_private_networks(host, at, 
 def test_isolated_gateways_reach_each_other_only_at_public_addresses(host, at, ends):
     segments = tcp(443), tcp(443, ACK), udp(5000), host.icmp("echo-reply")
     pools = [at.pool, at.client, at.printer]
-    host.load(ruleset := edge_filter(ends, [at.peer, at.other_peer], pools, [at.printer], isolated=True))
+    host.load(edge_filter(ends, [at.peer, at.other_peer], pools, [at.printer], isolated=True))
     for segment in segments:
         assert not any(host.send("t0", at.client, inner, segment) for inner in (at.pool, at.other_peer))
         assert all(host.send("t0", at.pool, outer, segment) for outer in (at.client, at.printer))
         assert host.send("lan", at.server, at.pool, segment)
     assert host.send("t0", at.peer, at.end, udp(BFD))
-    assert host.listed_differently(ruleset) == []
 
 
 def test_an_edge_forwards_nothing_to_a_closed_address(host, at):
-    host.load(ruleset := closed_filter([at.peer]))
+    host.load(closed_filter([at.peer]))
     for segment in (tcp(443), tcp(443, ACK), udp(53)):
         assert not host.send("lan", at.client, at.peer, segment)
         assert host.send("lan", at.client, at.other_peer, segment)
-    assert host.listed_differently(ruleset) == []
     assert closed_filter([]) is None
 
 
@@ -134,16 +132,14 @@ def test_an_edge_tells_peers_from_the_pools_between_them(host, at, ends):
     peers, pools = [1, 5, 7, 11, 15, 20], [0, 6, 12, 21]
     other_version = str(ip_address(int(first + 3) % 2**32) if at.version == 6 else IPv6Address(int(first + 3)))
     named = [[str(first + n) for n in each] for each in (peers, pools)]
-    host.load(ruleset := edge_filter(ends, named[0], [*named[1], other_version]))
+    host.load(edge_filter(ends, named[0], [*named[1], other_version]))
     blocked = {n for n in range(22) if not host.send("t0", str(first + n), at.client, udp(40000))}
     assert blocked == {*range(1, 6), *range(7, 12), *range(15, 21)}, "WireGuard admits no source in the gaps"
-    assert [each for each in host.listed_differently(ruleset) if each["rule"]["chain"] == "forward"] == []
 
 
 def test_requests_reach_only_the_ports_and_protocols_of_allowed_targets(host, at, ends):
     texts = f"[{at.server}]:80-82/tcp", f"[{at.server}]:53", f"[{at.printer}]/udp", at.pool, "gateway:443/tcp"
-    host.load(ruleset := target_filter(ends, "p0", [Target.parse(each) for each in texts]))
-    assert host.listed_differently(ruleset) == []
+    host.load(target_filter(ends, "p0", [Target.parse(each) for each in texts]))
     ports = [0, 1, 53, 79, 80, 81, 82, 83, 443, 65535]
 
     def reached(device, target, protocol):

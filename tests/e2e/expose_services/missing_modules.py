@@ -2,7 +2,7 @@
 
 import shutil
 
-EXPRESSIONS = {"nft_hash": "jhash", "nft_connlimit": "ct count", "nft_fib_inet": '"fib":|fib [sd]addr'}
+EXPRESSIONS = {"nft_hash": "jhash", "nft_connlimit": "ct count", "nft_fib_inet": "fib [sd]addr"}
 _FOLDER = "/run/missing-modules"
 _WRAPPER = f"""#!/bin/sh
 case "$*" in *"-f -") script=$(cat) ;; *) exec {_FOLDER}/nft "$@" ;; esac

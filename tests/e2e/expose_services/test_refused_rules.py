@@ -51,7 +51,7 @@ def test_gateways_without_a_module_lose_only_the_options_that_need_it(lab):
 def test_a_pool_leaves_the_only_gateway_that_refuses_its_forward(lab):
     expose(lab, f"446/tcp --to {ECHO} {HIDDEN} --no-keep-connections --check-interval 1")
     owner, bystander = lab.owner("expose-tcp-446"), lab.owner()
-    refuse(lab, owner, '"right": 446')
+    refuse(lab, owner, "dport 446")
     lab.run_on(owner, "nft", "flush ruleset")
     until(lambda: lab.owner("expose-tcp-446") != owner, "the move", 60)
     until(lambda: lab.ask(446), "the port", 60)
@@ -65,7 +65,7 @@ def test_refused_long_lists_close_their_port_and_leave_the_short_ones_in_force(l
     expose(lab, f"447/tcp --to {ECHO} {HIDDEN} --allow-file {listed} --check-interval 1")
     expose(lab, f"448/tcp --to {ECHO} {HIDDEN} --allow 192.0.2.7 --check-interval 1")
     assert [lab.ask(port) for port in (443, 447, 448)] == ["hello", "hello", ""]
-    refuse(lab, EDGE, '"rule".*bgplb_lists')
+    refuse(lab, EDGE, "^table inet bgplb_lists")
     lab.run_on(EDGE, "nft", "flush ruleset")
     until(lab.ask, "the other port", 60)
     assert (lab.ask(447), lab.ask(448)) == ("", "")

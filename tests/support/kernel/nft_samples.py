@@ -64,7 +64,7 @@ PREFIX, TUNNELS, PROBE, MASK, SEGMENTS = "bgplb-", ("bgplb-e0", "bgplb-e1"), "bg
 
 
 def rulesets(stem: str, bits: int) -> Iterator[str | None]:
-    """Yield the JSON rule sets for one IP version, whose addresses start with `stem`."""
+    """Yield the rule sets for one IP version, whose addresses start with `stem`."""
     pool, public, session, *hosts = (f"{stem}{n}" for n in (1, 3, 5, 7, 9))
     prefixes = tuple(f"{each}/{bits}" for each in hosts)
     source_nat = tuple(SourceNat(each, public) for each in prefixes)
@@ -90,9 +90,9 @@ def rulesets(stem: str, bits: int) -> Iterator[str | None]:
     requested = MappingRules(mappings, PREFIX, (), (), (), (), {}, with_filters=True)
     yield requested.render(set(requested.requests()))
     yield forwarding.marking_rules(prefixes)
+    yield forwarding.marking_rules(INTERNAL_NETWORKS)
     yield generation_rules([replace(mappings[0], to=each) for each in hosts], PREFIX, [tunnel_group(mappings)])
-    stand_in = gateway_list_rules([(TUNNELS, mappings)], hosts, ())
-    yield ruleset_of((x for x in stand_in if "chain" in x), (x for x in stand_in if "rule" in x))
+    yield ruleset_of(*gateway_list_rules([(TUNNELS, mappings)], hosts, ()))
     yield spread_rules(dict.fromkeys(prefixes, 3), MASK, TUNNELS)
     portable = (PoolPorts(prefixes[0]), *(PoolPorts(each, "udp", 70, 79) for each in prefixes))
     stays = Stay(TUNNELS[0], portable, keeps_udp=False, is_silent=True), Stay(TUNNELS[1], is_fenced=False)
@@ -148,9 +148,7 @@ async def _write_lists(table: ListTable) -> None:
     await table.retain_sets(())
     for each in mappings:
         await table.ensure_set(set_name(ranges.digest, each.version), ranges, each.version)
-        await table.ensure_rules(
-            lambda sets: [x for part in allow_list_rules(mappings, (), PREFIX, {}, sets) for x in part]
-        )
+        await table.ensure_rules(partial(allow_list_rules, mappings, (), PREFIX, {}))
 
 
 async def _write_client_limits(table: ClientLimits) -> None:
@@ -177,7 +175,6 @@ async def write_each(namespace: str) -> AsyncIterator[str]:
         for ruleset in rulesets(stem, bits):
             assert ruleset
             await Nft(namespace, table=table).apply(ruleset)
-            assert await Nft(namespace, table=table).read()
             yield table
     for path_table in (
         for_edge(PREFIX, tracked=True, group=0),

@@ -7,7 +7,7 @@ import pytest
 
 from dataplane.errors import KernelError
 from dataplane.model import KernelState, Route
-from dataplane.nft.rules import EdgeRules, parts_of
+from dataplane.nft.rules import EdgeRules, outline_of
 from fsm.keys import DesiredKey
 from fsm.records import NodePool, Precondition
 from orchestrator.agent import runtime
@@ -78,8 +78,8 @@ async def test_extra_controller_plugs_into_the_runtime_unchanged(world: NodeWorl
         # A pass that was already running can publish that report, and the next one writes routes before BIRD's file.
         await eventually(lambda: world.applier.text.endswith("# stub\n"), "its BIRD fragment")
         assert "protocol bgp" in world.applier.text
-        chains, rules = parts_of(world.kernel.ruleset or "")
-        assert {"probe", "output"} <= chains.keys() and "stub0" in repr(rules) and "bgplb-e0" in repr(rules)
+        rules = outline_of(world.kernel.ruleset or "").rules
+        assert {"probe", "output"} <= rules.keys() and "stub0" in repr(rules) and "bgplb-e0" in repr(rules)
         assert before.routes <= world.kernel.state.routes, "all that pools need is as it was"
         assert (lack := world.precondition("stub")) is not None and lack.ok
         await eventually(

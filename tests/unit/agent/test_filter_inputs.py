@@ -77,7 +77,7 @@ def test_a_gateway_admits_only_its_pools_probes_and_allowed_targets(tmp_path, ta
     controller = GatewayTunnelFilter(config, pools, tuple, plugin)
     pools.state = node_state.NodeState(replace(TUNNELS, tunnels=()), {})
     assert controller.desired_state() == DesiredState(), "without a state, the table is left alone"
-    base = replace(TUNNELS, host_backends=(Backend("tcp", 8080, "10.10.0.11"),))
+    base = replace(TUNNELS, host_backends=(Backend("10.10.0.11", "tcp", 8080),))
     for prefixes in (["192.0.2.1/32"], ["192.0.2.2/32"]):
         pools.state = node_state.NodeState(base, {"web": node_pool(True, 1, tuple(prefixes))})
         assert controller.desired_state().kernel.nft == expected(prefixes)

@@ -171,7 +171,7 @@ async def test_gateway_configures_and_announces_both_address_families(gateway: N
             ("ipv6", 10079, IPV6, 10077),
         }
         assert gateway.wireguard.allowed("bgplb-e0", key_of("edge-1")) == {"0.0.0.0/0", "::/0"}
-        assert gateway.kernel.ruleset is not None and '"fd78::1"' in gateway.kernel.ruleset
+        assert gateway.kernel.ruleset is not None and " fd78::1 " in gateway.kernel.ruleset
         assert "fd78::1/128" in gateway.applier.text
         await eventually(lambda: gateway.applier.announced is not None, "the pool is announced")
         announced = gateway.applier.announced

@@ -90,8 +90,8 @@ class Edge:
     def filters(self, *mappings, lists=(FRIENDS, FOES)):
         """Whether the table has exactly the rules of these mappings, with those lists in force."""
         sets = [f"v{version}_{each.digest}" for each in lists for version in (4, 6)]
-        chains, rules = allow_list_rules(mappings, HAIRPIN, "bgplb-", {each.digest: each for each in lists}, sets)
-        return self.table.rules == chains + rules
+        chains = allow_list_rules(mappings, HAIRPIN, "bgplb-", {each.digest: each for each in lists}, sets)
+        return self.table.rules == chains
 
     def faults(self):
         return [each.detail for each in self.lists.faults()]

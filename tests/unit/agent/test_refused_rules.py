@@ -1,6 +1,6 @@
 """A request whose rules the kernel refuses is left out, fails closed and is reported, and the others go on."""
 
-import json
+import re
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -10,7 +10,7 @@ from dataplane.errors import KernelRefused, KernelTimeout
 from dataplane.model import KernelState
 from dataplane.nft.forwarding import mapping_rules
 from dataplane.nft.owned import RulesRefused
-from dataplane.nft.rules import chain, rules, ruleset_of
+from dataplane.nft.rules import base_chain, outline_of, ruleset_of
 from fsm.records.address_lists import ListRef
 from fsm.records.forwarding import PortMapping
 from fsm.records.outbound import SourceNat
@@ -24,7 +24,7 @@ REASON = "the kernel lacks the module nft_x"
 OPEN = PortMapping("", "tcp", 80, 80, "10.79.0.1")
 OTHER = PortMapping("", "tcp", 22, 22, "10.79.0.2")
 SOURCES = {4: "192.0.2.1"}
-CORE = DesiredState(KernelState(nft=ruleset_of([chain("c", "filter", "input", 0)], rules("c", [[{"core": None}]]))))
+CORE = DesiredState(KernelState(nft=ruleset_of(base_chain("c", "filter", "input", 0, ["core"]))))
 
 
 class Agent:
@@ -53,8 +53,7 @@ class Agent:
         return [(each.detail.removesuffix(f": {REASON}"), each.prefixes, each.certain) for each in self.rules.faults]
 
     def forwarded(self):
-        statements = (x for each in json.loads(self.table)["nftables"] for x in each.get("rule", {}).get("expr", ()))
-        return {each["dnat"]["addr"] for each in statements if "dnat" in each}
+        return set(re.findall(r"dnat ip to ([\d.]+)", self.table))
 
     async def refusal_of(self, ruleset):
         self.trials += 1
@@ -79,8 +78,8 @@ async def test_a_port_whose_allow_list_is_refused_is_closed_and_the_others_keep_
     await agent.expose(OPEN, restricted)
     assert agent.forwarded() == {OPEN.to}
     assert agent.faults() == [("--allow for 22/tcp is not in force, so the port is closed", ("10.79.0.2/32",), True)]
-    (closing,) = (x["rule"] for x in json.loads(agent.table)["nftables"] if OTHER.to in json.dumps(x))
-    assert closing["expr"][-1] == {"drop": None}, "the pool address may be routed"
+    (closing,) = (line for line in agent.table.splitlines() if OTHER.to in line)
+    assert closing.endswith(" drop"), "the pool address may be routed"
     assert agent.rules.faults[0].mapping == "22/tcp"
     await agent.expose(replace(OPEN, to="10.79.0.3"), restricted)
     assert agent.forwarded() == {"10.79.0.3"}
@@ -123,8 +122,9 @@ def test_a_refused_request_takes_no_other_filter_or_translation_with_it(with_fil
         with_filters=with_filters,
         two_way=two_way,
     )
-    rendered = json.loads(whole.render({refused_port, refused_outbound}))["nftables"]
-    assert [each for each in rendered if '"refused"' not in json.dumps(each)] == json.loads(expected)["nftables"]
+    rendered = whole.render({refused_port, refused_outbound})
+    assert rendered.startswith(expected)
+    assert list(outline_of(rendered.removeprefix(expected)).rules) == ["refused"]
 
 
 async def test_a_table_without_any_rule_needs_no_trial():
@@ -145,10 +145,9 @@ async def test_ports_fail_closed_if_nothing_loads_and_another_program_has_replac
 
 
 async def test_outbound_traffic_is_dropped_without_its_translation():
-    agent = Agent('"snat"')
+    agent = Agent("snat ")
     await agent.expose(OPEN, source_nat=[SourceNat("10.79.0.9/32", "192.0.2.1")])
-    listed = [json.dumps(each) for each in json.loads(agent.table)["nftables"]]
-    assert any("10.79.0.9" in each and '"drop"' in each for each in listed)
+    assert "\tip saddr 10.79.0.9 drop\n" in agent.table
     assert agent.forwarded() == {OPEN.to}
 
 
@@ -216,7 +215,7 @@ async def test_if_nothing_loads_the_old_table_serves_and_without_it_no_port_coun
     agent = Agent()
     await agent.expose(OPEN)
     if failure == "core":
-        agent.refuses = lambda ruleset: '"core"' in ruleset
+        agent.refuses = lambda ruleset: "core" in ruleset
     else:
         agent.error = KernelTimeout("nft", 5)
     with pytest.raises((RulesRefused, KernelTimeout)):

@@ -1,6 +1,5 @@
 """What a reload deletes from one of our nftables tables, in the transaction that fills it again."""
 
-import json
 from types import SimpleNamespace
 
 import pytest
@@ -26,12 +25,3 @@ def test_only_the_kept_sets_and_counters_survive_a_script(keep):
     *lines, last = _cleared("inet ours", CONTENT, keep, "new rules").splitlines()
     expected = [[verb, kind, "inet", "ours", *name] for verb, kind, *name in map(str.split, STEPS[keep])]
     assert ([line.split() for line in lines], last) == (expected, "new rules")
-
-
-@pytest.mark.parametrize("keep", STEPS)
-def test_only_the_kept_sets_and_counters_survive_a_json_ruleset(keep):
-    def command(verb, kind, name=None):
-        return {verb: {kind: {"family": "inet", "name": name or "ours"} | ({"table": "ours"} if name else {})}}
-
-    commands = json.loads(_cleared("inet ours", CONTENT, keep, '{"nftables": ["new rules"]}'))["nftables"]
-    assert commands == [*(command(*step.split()) for step in STEPS[keep]), "new rules"]

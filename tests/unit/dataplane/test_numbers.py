@@ -1,7 +1,6 @@
 """Every priority and table comes from `fsm.numbers`, and the numbers there keep out of each other's way."""
 
 import ast
-import json
 import re
 from itertools import combinations
 from pathlib import Path
@@ -10,7 +9,7 @@ import pytest
 
 from dataplane.model import RULE_PRIORITIES
 from dataplane.nft.listing import base_chains
-from dataplane.nft.rules import parts_of
+from dataplane.nft.rules import outline_of
 from fsm.numbers import NFT_TABLES, Dnat, Mark, Priority, RouteTable, RulePriority, Snat, Zone, edge_marks
 from fsm.shards import MAX_SPREAD
 from orchestrator.config.sections import Tables
@@ -80,16 +79,16 @@ def test_an_undeclared_number_is_noticed(source):
 
 def test_chains_have_declared_priorities_and_tie_with_other_programs_only_where_order_does_not_matter():
     shared = {}
-    for chains, rules in map(parts_of, rulesets("192.0.2.", 32)):
-        for chain in (item["chain"] for item in chains.values() if "hook" in item["chain"]):
-            kind, avoided = Priority, set()
-            text = json.dumps([item for item in rules if item["rule"]["chain"] == chain["name"]])
-            if chain["type"] == "nat":
-                kind, avoided = (Dnat, {-100}) if chain["hook"] in ("prerouting", "output") else (Snat, {100})
-            elif chain["type"] == "route" or re.search(r'"mangle": \{"key": \{"(meta|ct)"', text):
+    for outline in map(outline_of, rulesets("192.0.2.", 32)):
+        for name, declaration in ((name, hook) for name, hook in outline.hooks.items() if hook):
+            _, chain_type, _, hook, _, number = declaration.removesuffix(";").split()
+            kind, avoided, priority = Priority, set(), int(number)
+            if chain_type == "nat":
+                kind, avoided = (Dnat, {-100}) if hook in ("prerouting", "output") else (Snat, {100})
+            elif chain_type == "route" or re.search(r"(mark|zone) set", "\n".join(outline.rules[name])):
                 avoided = STANDARD_PRIORITIES
-            assert {chain["prio"]} in declared(kind).values() and chain["prio"] not in avoided, chain
-            assert shared.setdefault(chain["name"], chain) == chain, "builders disagree on a shared chain"
+            assert {priority} in declared(kind).values() and priority not in avoided, (name, declaration)
+            assert shared.setdefault(name, declaration) == declaration, "builders disagree on a shared chain"
 
 
 @pytest.mark.parametrize("kind", [Priority, Dnat, Snat, RouteTable])

@@ -1,7 +1,6 @@
 """When a table on which this host's nft crashes is deleted through netlink, and when it is left alone."""
 
 import errno
-import json
 from unittest.mock import AsyncMock, MagicMock, Mock, call
 
 import pytest
@@ -43,9 +42,8 @@ async def test_an_unreadable_table_stays_if_it_is_foreign_or_the_script_is_only_
 
 async def test_a_readable_table_beside_an_unreadable_one_is_changed_by_nft_alone(host):
     host.unreadable.add(FOREIGN)
-    await program.load(OURS, '{"nftables": ["rules"]}', "ns", check=True)
-    commands = ["rules", {"list": {"table": {"family": "inet", "name": "bgplb_clients"}}}]
-    assert host.mock_calls == [nft("-j", "--check", "--terse", stdin=json.dumps({"nftables": commands}))]
+    await program.load(OURS, "rules", "ns", check=True)
+    assert host.mock_calls == [nft("--check", "--terse", stdin=f"rules\nlist table {OURS}\n")]
 
 
 async def test_a_removal_uses_netlink_only_if_nft_would_crash(host):

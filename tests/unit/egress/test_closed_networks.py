@@ -1,13 +1,13 @@
 """`egress.closed` adds to the networks that a gateway closes by default, and `egress.open` makes exceptions."""
 
-import json
+import re
 from dataclasses import replace
 from ipaddress import ip_address, ip_network
 
 import pytest
 from pydantic import ValidationError
 
-from dataplane.nft.rules import parts_of
+from dataplane.nft.rules import outline_of
 from fsm.records import GatewayEgress
 from orchestrator.config.egress import PRIVATE_RANGES, Egress
 from orchestrator.egress.state import EgressState, closed_warnings, kernel_state
@@ -28,9 +28,8 @@ def started(state, **settings):
 
 
 def reachable(config, state):
-    rules = [x["rule"] for x in parts_of(kernel_state(config, state, Uplink(1, ("t",))).nft)[1]]
-    matches = [x["expr"][2]["match"] for x in rules if x["chain"] == "egress_pass" and "daddr" in json.dumps(x)]
-    dropped = [ip_network("{addr}/{len}".format_map(each["right"]["prefix"])) for each in matches]
+    rules = outline_of(kernel_state(config, state, Uplink(1, ("t",))).nft).rules["egress_pass"]
+    dropped = [ip_network(prefix) for prefix in re.findall(r"daddr (\S+) counter drop", "\n".join(rules))]
     return [address for address in ADDRESSES if not any(ip_address(address) in each for each in dropped)]
 
 

@@ -7,7 +7,7 @@ from unittest.mock import AsyncMock
 import pytest
 
 from dataplane.model import KernelState, Link
-from dataplane.nft.rules import parts_of
+from dataplane.nft.rules import outline_of
 from dataplane.probe.lan import LanProbe
 from dataplane.sync.control import SyncStatus
 from fsm.keys import DesiredKey
@@ -93,7 +93,7 @@ def routes(state: EgressState, *networks: TenantNetwork, outside: Uplink | None 
 
 def test_combined_gateway_and_compute_node_gets_both_rule_sets() -> None:
     found = routes(EgressState({"internet": ORDER}, {}), LAN, outside=Uplink(10200, ("bgplb-e0",)))
-    chains, _ = parts_of(found.nft or "")
+    chains = outline_of(found.nft or "").hooks
     assert {"egress_input", "egress_output", "egress_translate", "egress_last"} <= chains.keys()
     assert "198.51.100.1" in (found.nft or ""), "else tenants' packets would leave as they are"
     assert '"tenant1"' in (found.nft or "")

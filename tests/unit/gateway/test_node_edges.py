@@ -1,12 +1,11 @@
 """A gateway with two edges: a tunnel, a table, a mark and a session for each, and answers that keep to their edge."""
 
 import asyncio
-import json
+import re
 from collections.abc import AsyncIterator, Collection
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -111,14 +110,8 @@ async def test_replies_are_routed_by_connection_mark_before_source(world: NodeWo
 
 def marks(ruleset: str | None) -> dict[str, int]:
     """The connection mark of each tunnel."""
-    found: dict[str, int] = {}
-    for item in json.loads(ruleset or "")["nftables"]:
-        expressions: list[dict[str, Any]] = item.get("rule", {}).get("expr", [])
-        for expression in expressions:
-            mangle = expression.get("mangle", {})
-            if mangle.get("key") == {"ct": {"key": "mark"}}:
-                found[expressions[0]["match"]["right"]] = mangle["value"]["|"][1]
-    return found
+    found = re.findall(r'iifname "(\S+)" .*ct mark set ct mark & \w+ \| (\w+)', ruleset or "")
+    return {device: int(mark, 16) for device, mark in found}
 
 
 async def test_untracked_replies_use_the_first_live_edge(world: NodeWorld) -> None:

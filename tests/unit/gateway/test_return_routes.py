@@ -1,7 +1,6 @@
 """A port that keeps its clients' addresses waits for its host's route, and an outdated script is one warning."""
 
 import asyncio
-import json
 from contextlib import asynccontextmanager, nullcontext
 from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
@@ -49,11 +48,11 @@ class Gateway:
 
     @property
     def is_closed(self):
-        return "clients_waiting" in json.dumps(self.routes.desired_state().kernel.nft)
+        return "clients_waiting" in (self.routes.desired_state().kernel.nft or "")
 
     @property
     def is_hiding(self):
-        return "clients_hidden" in json.dumps(self.routes.desired_state().kernel.nft)
+        return "clients_hidden" in (self.routes.desired_state().kernel.nft or "")
 
 
 @asynccontextmanager

@@ -4,7 +4,7 @@ import asyncio
 from dataclasses import replace
 from types import SimpleNamespace
 
-from dataplane.nft.rules import parts_of
+from dataplane.nft.rules import outline_of
 from dataplane.probe.forwards import ForwardProbe
 from dataplane.probe.service import CheckResult
 from fsm.records.cluster import Backend
@@ -45,12 +45,11 @@ async def test_the_filter_follows_the_marks_in_their_base_chain(tmp_path):
         agent.runtime.controllers += (GatewayTunnelFilter(world.config, agent, tuple),)
         world.deliver(("mail", node_pool(True, 1, ("198.51.100.25/32",))))
         await eventually(lambda: "mail" in world.announced(), "the announcement")
-        chains, rules = parts_of(await agent.runtime.kernel.nft.read())
-    hooks = [(each["chain"].get("type"), each["chain"].get("hook")) for each in chains.values()]
-    assert hooks.count(("filter", "prerouting")) == 1
-    *marks, last = (each["rule"]["expr"] for each in rules if each["rule"]["chain"] == "prerouting")
-    assert any("mangle" in statement for rule in marks for statement in rule)
-    assert last[-1] == {"goto": {"target": "tunnel_in"}}
+        outline = outline_of(await agent.runtime.kernel.nft.read())
+    assert sum("filter hook prerouting" in hook for hook in outline.hooks.values()) == 1
+    *marks, last = outline.rules["prerouting"]
+    assert any("mark set" in rule for rule in marks)
+    assert last.endswith("goto tunnel_in")
 
 
 async def test_allowed_targets_apply_without_the_filter_and_refused_forwards_are_faults(tmp_path):
