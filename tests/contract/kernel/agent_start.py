@@ -1,6 +1,6 @@
 """Writes all tables and the edge's guards in a `forward_path` site, as agents do when they start.
 
-It runs with the current code and with the previous release's: `python agent_start.py EDGE_NAMESPACE GATEWAY_NAMESPACE`.
+Run it as `python agent_start.py EDGE_NAMESPACE GATEWAY_NAMESPACE`.
 """
 
 import asyncio

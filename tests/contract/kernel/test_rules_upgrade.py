@@ -10,13 +10,14 @@ import pytest
 
 from dataplane.host.namespace import in_namespace
 from fsm.numbers import DeviceGroup
-from tests.contract.kernel import agent_start
 from tests.contract.kernel.agent_start import PORT, PUBLIC
 from tests.contract.kernel.forward_path import forward_path
 from tests.support.releases import PREVIOUS, REPOSITORY, unpack
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 SOURCES = "fsm", "dataplane", "birdctl", "orchestrator"
+START = "tests/contract/kernel/agent_start.py"
+"""Each version has its own, since Python names change. That of 0.7.0 takes the tunnels' group as a third argument."""
 
 
 class Clients(ExitStack):
@@ -61,11 +62,12 @@ class Clients(ExitStack):
 
 
 async def test_an_upgrade_and_a_rollback_lose_no_packet_and_leave_nothing_behind(make_namespace, tmp_path):
-    unpack(PREVIOUS, tmp_path, *SOURCES)
+    unpack(PREVIOUS, tmp_path, *SOURCES, START)
     sources = {"old": tmp_path, "new": REPOSITORY}
 
     async def start(version):
-        command = sys.executable, "-P", agent_start.__file__, site.hosts["edge"], site.hosts["gateway"]
+        arguments = site.hosts["edge"], site.hosts["gateway"], str(DeviceGroup.TUNNELS)
+        command = sys.executable, "-P", sources[version] / START, *arguments
         process = await asyncio.create_subprocess_exec(*command, env=os.environ | {"PYTHONPATH": str(sources[version])})
         assert await process.wait() == 0
 
