@@ -79,7 +79,7 @@ def test_refused_long_lists_close_their_port_and_leave_the_short_ones_in_force(l
 
 
 def test_no_port_counts_as_served_while_the_edge_can_load_nothing(lab):
-    refuse(lab, EDGE, "maxseg")
+    refuse(lab, EDGE, "maxseg", "rule inet bgplb ")  # the whole table, and an edit of it
     assert "the previous rules still apply" in expose(lab, f"449/tcp --to {ECHO} {HIDDEN} --check-interval 1", code=1)
     assert lab.ask() == "hello", "the previous table stays"
     assert "443/tcp" not in str(lab.status()["verdict"]["reasons"])
