@@ -5,7 +5,7 @@ from ipaddress import ip_network
 
 import pytest
 
-from dataplane.nft.allow_lists import allow_list_rules
+from dataplane.nft.allow_lists import allow_list_rules, gateway_list_rules
 from dataplane.nft.matches import family
 from dataplane.nft.rules import ruleset_of
 from fsm.records.address_lists import ListRef
@@ -75,3 +75,9 @@ def test_a_connection_that_conntrack_expects_passes_as_part_of_its_flow(edge, at
     assert edge.send("t0", at.pool, at.stranger, tcp(21))
     assert edge.send("wan", at.stranger, at.pool, tcp(22))
     assert not edge.send("wan", at.stranger, at.pool, tcp(23))
+
+
+def test_edges_and_gateways_check_their_lists_in_the_chain_allow_lists():
+    mappings = [PortMapping("", "tcp", 22, 22, "10.79.0.1", ("192.0.2.0/24",))]
+    for chains in (allow_list_rules(mappings, (), "t"), gateway_list_rules([(["t0"], mappings)], (), ())):
+        assert [chain.name for chain in chains if chain.hook] == ["allow_lists"]

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 import pytest
 
 from dataplane.nft.outbound import OutboundPool, outbound_rules
+from dataplane.nft.rules import outline_of
 from fsm.records.outbound import SourceNat
 from orchestrator.gateway.outbound import policy_rules
 from tests.contract.kernel.router import FIN, SYN, Router, tcp, udp
@@ -93,3 +94,8 @@ def test_a_packet_enters_the_tunnel_only_from_the_pool_with_the_longest_prefix(g
     assert gateway.send("lan", at.host, at.internet, tcp(80)) == ("t0", at.pool)
     assert gateway.send("lan", at.neighbour, at.internet, tcp(80)) == ("t0", at.other_pool)
     assert not gateway.send("lan", at.host, at.internet, tcp(80, SYN | FIN)), "NAT skips an invalid packet"
+
+
+def test_the_chains_have_names_that_no_other_rule_set_uses():
+    chains = outline_of(outbound_rules([POOL], ["t0"], MASK)).hooks
+    assert list(chains) == ["outbound_guard", "outbound_redirects", "outbound", "outbound_last"]

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel
+from dataplane.nft.rules import EdgeRules, GatewayRules, MarkedTunnel, outline_of
 from dataplane.nft.tunnel_filter import TunnelEnds, closed_filter, edge_filter, gateway_filter, target_filter
 from fsm.targets import Target
 from tests.contract.kernel.router import ACK, FIN, SYN, Router, packet, tcp, udp
@@ -193,3 +193,13 @@ def test_the_mss_is_clamped_in_both_directions_of_every_tunnel_and_nowhere_else(
             assert host.send(*there, with_mss(tcp(80, SYN, 40000), 1460))
             assert host.send(*back, with_mss(tcp(40000, SYN | ACK, 80), 1460))
     assert not host.send("lan", at.server, at.responder, with_mss(tcp(80), 1460))
+
+
+def test_the_base_chains_have_the_names_that_other_rule_sets_share_or_avoid(at, ends):
+    def base_chains(ruleset):
+        return [name for name, hook in outline_of(ruleset).hooks.items() if hook]
+
+    assert base_chains(gateway_filter(ends, [at.pool])) == ["prerouting"]
+    assert base_chains(edge_filter(ends, [at.peer], [at.pool])) == ["tunnel_filter", "forward"]
+    assert base_chains(closed_filter([at.pool])) == ["closed"]
+    assert base_chains(target_filter(ends, "p0", [])) == ["targets_forward", "targets_input"]
