@@ -77,7 +77,8 @@ def test_a_role_requires_exactly_the_nftables_features_of_the_rules_that_it_alwa
         "a compute node": egress.ComputeEgressRules("eth1", "fd00::/32", {"a": 1}, {1: ("100.64.0.1",)}).ruleset(),
     }
     for role in (EDGE, GATEWAY, EGRESS, TENANTS):
-        assert set(used_by(always[role.role])) == set(role.required) & set(FEATURES), role.role
+        script = f"table inet bgplb {{\n{always[role.role]}}}"
+        assert set(used_by(script)) == set(role.required) & set(FEATURES), role.role
 
 
 def test_the_manual_names_every_option():

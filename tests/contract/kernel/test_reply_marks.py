@@ -16,7 +16,7 @@ from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 CURRENT = GatewayRules((MarkedTunnel("bgplb-e0", MARK),), MASK, 1280).ruleset()
-RELEASED = CURRENT.replace('"prio": -149', '"prio": -150').replace('"prio": -101', '"prio": -100')
+RELEASED = CURRENT.replace("priority -149", "priority -150").replace("priority -101", "priority -100")
 TAILSCALE = "ct state established,related meta mark set ct mark & 0x00ff0000"
 HOME_ROUTER = "ip route add default via 169.254.77.2; ip route add ::/0 via fd62:6770:6c62::2"
 HARMLESS = (

@@ -54,10 +54,11 @@ NETWORKS = {
 PRINT_SCRIPT = """
 import sys, msgspec
 from fsm.records import PoolSpec
-from orchestrator.expose.host_routes import host_routes
-from orchestrator.expose.host_script import script
+from orchestrator.site.expose.host_routes import host_routes
+from orchestrator.site.expose.host_script import script
 print(script(host_routes(sys.argv[1], msgspec.json.decode(sys.argv[2], type=list[PoolSpec]), 1500)))
 """
+"""This runs on 0.5.0 and 0.7.0, so it has their module names."""
 
 
 def script_of_release(release, host, pools):
