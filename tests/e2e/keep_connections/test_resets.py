@@ -4,6 +4,7 @@ import select
 import socket
 import time
 from contextlib import ExitStack, suppress
+from itertools import count
 
 import pytest
 from bgplb_lab.addresses import UDP_PORT
@@ -18,6 +19,8 @@ pytestmark = [pytest.mark.alone, pytest.mark.root, pytest.mark.lab]
 GATEWAYS, COUNT = ("gw-a", "gw-b"), 20
 HIDDEN, LOCAL = 9000, 9001
 POOLS = (f"expose-tcp-{HIDDEN}", f"expose-tcp-{LOCAL}", f"expose-udp-{UDP_PORT}")
+CLIENT_PORTS = count(20000)
+"""None is used twice, since a gateway's entry for an earlier test's connection would hold up the reset."""
 
 
 def on(lab, host):
@@ -36,7 +39,7 @@ class Silent(ExitStack):
             listener = self._lab.listeners[host, port]
             for _ in range(COUNT):
                 with on(self._lab, "client"):
-                    client = self.enter_context(socket.create_connection((PUBLIC, port), 10))
+                    client = self.enter_context(socket.create_connection((PUBLIC, port), 10, ("", next(CLIENT_PORTS))))
                 client.sendall(b"client")
                 self.clients.append(client)
                 self.servers.append(self._accept(listener))
@@ -135,10 +138,10 @@ def test_a_failover_without_etcd_resets_clients_at_once_and_backends_when_their_
         faults.inject(site, "etcd-stop", "all")
         faults.inject(site, "one-way-cut", owner, "out")
         try:
-            moved_s = wait_for(lambda: before.isdisjoint(routes(site)), "failover", 10)
+            moved_s = wait_for(lambda: before.isdisjoint(routes(site)), "detour", 10)
             reset_s = wait_for(lambda: resets(silent.clients) == 2 * COUNT, "reset of the clients", 10)
-            print(f"all clients were reset {reset_s - moved_s:.3f} s after the failover")
-            assert reset_s - moved_s < 1
+            print(f"all clients were reset {reset_s - moved_s:.3f} s after the detour")
+            assert reset_s - moved_s < 2, "the failover follows the detour within a second, and resets at once"
             assert udp.send(b"after") == len(udp.recv(9))
             assert not resets(silent.servers)
             faults.heal(site, "one-way-cut", owner)
