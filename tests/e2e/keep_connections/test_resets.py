@@ -105,6 +105,11 @@ def routes(lab):
     return [line for line in lab.run_on(EDGE, "ip", "route").splitlines() if line.startswith("10.79.")]
 
 
+def executed_plans(lab):
+    """Count the edge's failovers in its log, since a detour changes the routes earlier."""
+    return (lab.log_folder(EDGE) / "edge-agent.log").read_text().count('"plan carried out"')
+
+
 def test_a_drain_resets_nothing_until_the_operator_ends_the_connections(site, owner):
     with Silent(site) as silent:
         silent.open(owner)
@@ -134,14 +139,15 @@ def test_a_failover_without_etcd_resets_clients_at_once_and_backends_when_their_
         udp.settimeout(1)
         udp.connect((PUBLIC, UDP_PORT))
         assert udp.send(b"before") == len(udp.recv(9))
-        before = set(routes(site))
+        before, plans = set(routes(site)), executed_plans(site)
         faults.inject(site, "etcd-stop", "all")
         faults.inject(site, "one-way-cut", owner, "out")
         try:
-            moved_s = wait_for(lambda: before.isdisjoint(routes(site)), "detour", 10)
+            wait_for(lambda: before.isdisjoint(routes(site)), "detour", 10)
+            moved_s = wait_for(lambda: executed_plans(site) > plans, "failover", 10)
             reset_s = wait_for(lambda: resets(silent.clients) == 2 * COUNT, "reset of the clients", 10)
-            print(f"all clients were reset {reset_s - moved_s:.3f} s after the detour")
-            assert reset_s - moved_s < 2, "the failover follows the detour within a second, and resets at once"
+            print(f"all clients were reset {reset_s - moved_s:.3f} s after the failover")
+            assert reset_s - moved_s < 1
             assert udp.send(b"after") == len(udp.recv(9))
             assert not resets(silent.servers)
             faults.heal(site, "one-way-cut", owner)
