@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
-from ipaddress import IPv4Address, IPv6Network, ip_address
+from ipaddress import IPv4Address, ip_address
 
 from birdctl.commands import network
 from birdctl.render import Announcements, Bfd, BgpSession, Fabric, GatewayConfig, PoolAnnouncement
@@ -26,8 +26,6 @@ from orchestrator.gateway.source_rules import MIN_SERVICE_PREFIX_LENGTH, direct_
 
 NODE_STATE = "node.json"
 """The file of `NodeState` in the state directory."""
-
-_UNIQUE_LOCAL = IPv6Network("fc00::/7")
 
 MAX_DEDICATED_PROTOCOLS = 100
 """Beyond this many pools, those without a locator share one static protocol per IP version in BIRD.
@@ -338,7 +336,7 @@ def nft_table(
 def _private_ipv6_prefixes(state: NodeState) -> tuple[str, ...]:
     """Return the pools' IPv6 prefixes that clients reach only through an edge's port mappings."""
     ipv6 = aggregate(prefix for pool in state.pools.values() for prefix in pool.prefixes if ":" in prefix)
-    return tuple(prefix for prefix in ipv6 if IPv6Network(prefix).subnet_of(_UNIQUE_LOCAL))
+    return tuple(prefix for prefix in ipv6 if covers(INTERNAL_NETWORKS, prefix))
 
 
 def mark_usage(config: NodeAgentConfig, tunnel_config: TunnelConfig) -> MarkUsage:
