@@ -7,6 +7,7 @@ import pytest
 
 from tests.contract.vm.conftest import Case, read
 from tests.support.vm import machine
+from tests.support.waiting import until
 
 
 def test_missing_vm_prerequisites_are_listed_in_one_line() -> None:
@@ -55,6 +56,13 @@ def test_guest_boot_marker_matches_the_awaited_text() -> None:
 
 
 @pytest.mark.root
+def has_ended(pid: str) -> bool:
+    try:
+        return ") Z " in Path(f"/proc/{pid}/stat").read_text()
+    except FileNotFoundError, ProcessLookupError:
+        return True
+
+
 def test_hung_guest_is_killed_with_its_child_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "vng"
     program.write_text(f"#!/bin/sh\necho '{machine.BOOTED}'\nsleep 600 &\necho $! > {tmp_path}/child\nwait\n")
@@ -65,8 +73,7 @@ def test_hung_guest_is_killed_with_its_child_processes(tmp_path: Path, monkeypat
         machine.boot(Path("/boot/vmlinuz"), ["true"], tmp_path, 1.0, said.append, emulate=True)
     assert said == [machine.BOOTED]
     child = (tmp_path / "child").read_text().strip()
-    state = Path(f"/proc/{child}/stat")
-    assert not state.exists() or ") Z " in state.read_text()
+    until(lambda: has_ended(child), "the child's end", 10)
 
 
 @pytest.mark.parametrize("emulated_boots", [True, False])
