@@ -385,7 +385,7 @@ class Replica:
     def _on_watch_progress(self, now_s: float) -> None:
         self._renewals.on_watch_progress(now_s)
         if self.pace.is_idle:
-            self.cache.keep_contact(now_s)
+            self.cache.heartbeats.keep_contact(now_s)
 
     def _on_changes(self, changes: Any) -> None:
         self.store_identity.check_changes(changes)

@@ -144,7 +144,7 @@ class IdleCoordinator:
                 self._permits.add(change.key)
             else:
                 self._permits.discard(change.key)
-                self.cache.end_idle(self.clock.now())
+                self.cache.heartbeats.end_idle(self.clock.now())
                 self._wake()
 
     async def run(self) -> None:

@@ -58,7 +58,7 @@ def cache_from_snapshots(earlier: Mapping[str, KeyValue], later: Mapping[str, Ke
     for items, at_s in (({key: earlier[key] for key in earlier if key in later}, -stale_after_s), (later, 0.0)):
         changes = (Change(kv.key, kv.value, kv.create_revision, kv.mod_revision, kv.lease) for kv in items.values())
         cache.apply(changes, at_s)
-        cache.end_idle(at_s)
+        cache.heartbeats.end_idle(at_s)
     return cache
 
 

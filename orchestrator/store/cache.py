@@ -78,9 +78,8 @@ from orchestrator.store.schema.keys import (
     Keys,
 )
 from orchestrator.store.schema.records import RecordError
-from orchestrator.store.session.heartbeat import decode_beat
+from orchestrator.store.session.arrivals import HeartbeatArrivals
 from orchestrator.store.shards import ShardIndex, index_shards
-from orchestrator.tasks.idle import IDLE_HEARTBEAT_S
 
 ManifestSpec = PoolSpec | EdgeGatewaySpec | NetworkGatewaySpec | EgressPolicySpec
 """The specs that come from users' manifests."""
@@ -108,7 +107,7 @@ class StoreCache:
     def __init__(self, keys: Keys, stale_after_s: float) -> None:
         self._keys = keys
         self._heartbeats_prefix, self._histories_prefix = keys.heartbeats_prefix, keys.histories_prefix
-        self._stale_after_s = stale_after_s
+        self.heartbeats = HeartbeatArrivals(stale_after_s)
         self.specs: dict[tuple[str, str], object] = {}
         self.records: defaultdict[str, dict[str, PoolRecord]] = defaultdict(dict)
         """State machine records by type and name."""
@@ -158,13 +157,6 @@ class StoreCache:
         """The last applied value of each registration key."""
         self._rejected_reports: set[tuple[str, str]] = set()
         """Agents whose report was rejected. They count as down, since no report would look like no faults."""
-        self._last_seen_s: dict[tuple[str, str], float] = {}
-        self._idle_until_s: dict[tuple[str, str], float] = {}
-        """For each agent whose last heartbeat was an idle one, when it becomes stale."""
-        self._fresh_since_s: dict[tuple[str, str], float] = {}
-        self._contact_since_s: dict[tuple[str, str], float] = {}
-        self._last_beat_s = float("-inf")
-        """When the last heartbeat of any daemon arrived."""
         self._leases: dict[str, int] = {}
         """The lease of each heartbeat, host report and pool report that has one."""
         self._lease_counts: dict[tuple[str, str], Counter[int]] = {}
@@ -221,7 +213,7 @@ class StoreCache:
                 self._track_lease((key.role, key.agent), change)
             if isinstance(key, HeartbeatKey):
                 self._track_lease((key.role, key.name), change)
-                self._apply_heartbeat(key, change.value, now_s)
+                self.heartbeats.record((key.role, key.name), change.value, now_s)
                 continue
             if isinstance(key, AgentKey) and self._throttle(key, change, now_s):
                 continue
@@ -247,43 +239,6 @@ class StoreCache:
             self._registered[change.key] = change.value
             touched |= self._decode_and_store(key, change)
         return touched
-
-    def _apply_heartbeat(self, key: HeartbeatKey, value: bytes | None, now_s: float) -> None:
-        agent_id = (key.role, key.name)
-        was_fresh = self._is_fresh(agent_id, now_s)
-        was_idle = self._idle_until_s.pop(agent_id, None) is not None
-        if value is None:
-            self._last_seen_s.pop(agent_id, None)
-            self._contact_since_s.pop(agent_id, None)
-            return
-        if self._is_cut_off(now_s):
-            self._contact_since_s = dict.fromkeys(self._last_seen_s, now_s)
-        self._last_beat_s = now_s
-        if not was_fresh:
-            self._contact_since_s[agent_id] = now_s
-        if was_idle or not was_fresh:
-            self._fresh_since_s[agent_id] = now_s
-        self._last_seen_s[agent_id] = now_s
-        if decode_beat(value).idle:
-            self._idle_until_s[agent_id] = now_s + IDLE_HEARTBEAT_S + 2 * self._stale_after_s
-
-    def end_idle(self, now_s: float) -> None:
-        """Expect a heartbeat from each idle agent, as if it had sent an ordinary one at `now_s`."""
-        due_s = now_s + self._stale_after_s
-        self._idle_until_s = {agent_id: min(until_s, due_s) for agent_id, until_s in self._idle_until_s.items()}
-
-    def keep_contact(self, now_s: float) -> None:
-        """Let a response of the etcd watch stand in for a heartbeat of this orchestrator, which is idle."""
-        if not self._is_cut_off(now_s):
-            self._last_beat_s = now_s
-
-    def _is_cut_off(self, now_s: float) -> bool:
-        return now_s - self._last_beat_s >= self._stale_after_s
-
-    def _is_fresh(self, agent_id: tuple[str, str], now_s: float) -> bool:
-        if agent_id in self._idle_until_s:
-            return now_s < self._idle_until_s[agent_id]
-        return now_s - self._last_seen_s.get(agent_id, float("-inf")) < self._stale_after_s
 
     def _track_lease(self, agent_id: tuple[str, str], change: Change) -> None:
         old, new = self._leases.get(change.key), change.lease or None
@@ -435,6 +390,7 @@ class StoreCache:
         """Return a point-in-time copy that another thread can read safely. Only immutable values are shared."""
         clone = copy(self)
         vars(clone).update({name: copy(field) for name, field in vars(self).items() if isinstance(field, dict | set)})
+        clone.heartbeats = self.heartbeats.snapshot()
         clone.records = defaultdict(dict, {type_: dict(records) for type_, records in self.records.items()})
         clone._desired = {machine: dict(desired) for machine, desired in self._desired.items()}  # noqa: SLF001
         clone._prefix_index, clone._rate_limit = None, RateLimiter()  # noqa: SLF001
@@ -555,23 +511,21 @@ class StoreCache:
         release counts as expired, so that no decision rests on it or waits for it.
         """
         agent_id = (role, name)
-        record, last_seen_s = self.agents.get(agent_id), self._last_seen_s.get(agent_id)
-        if record is None or last_seen_s is None or agent_id in self._rejected_reports:
+        record = self.agents.get(agent_id)
+        if record is None or agent_id in self._rejected_reports:
             return Liveness(Heartbeat.EXPIRED, record=record)
         if role == "edge" and is_too_old(record.version):
             return Liveness(Heartbeat.EXPIRED, record=record)
-        age_s = max(0.0, now_s - last_seen_s)
-        state = Heartbeat.FRESH if self._is_fresh(agent_id, now_s) else Heartbeat.STALE
-        return Liveness(state, age_s, self._fresh_since_s.get(agent_id, 0.0), record, agent_id in self._idle_until_s)
+        return self.heartbeats.liveness(agent_id, record, now_s)
 
     def contact_since_s(self, role: str, name: str, now_s: float) -> float | None:
         """Return since when an agent has been heard without a break, or None if it is not heard at `now_s`.
 
         An idle agent's rest is no break as long as other heartbeats arrive, such as this orchestrator's own.
         """
-        if self._is_cut_off(now_s) or self.liveness(role, name, now_s).heartbeat is not Heartbeat.FRESH:
+        if self.liveness(role, name, now_s).heartbeat is not Heartbeat.FRESH:
             return None
-        return self._contact_since_s[role, name]
+        return self.heartbeats.contact_since_s((role, name), now_s)
 
     def has_outdated_reports(self, role: str, name: str) -> bool:
         """Return whether an agent has restarted, and etcd still has keys under the lease of its previous process."""

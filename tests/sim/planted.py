@@ -45,6 +45,7 @@ from orchestrator.store.cache import StoreCache
 from orchestrator.store.identity import generation
 from orchestrator.store.mirror import Mirror
 from orchestrator.store.port import ModifiedAt
+from orchestrator.store.session.arrivals import HeartbeatArrivals
 from orchestrator.store.session.lease import LeaseSession
 from orchestrator.store.session.registration import Registration
 from tests.sim.checker import KEYS
@@ -392,7 +393,9 @@ PLANTED: dict[str, Planted] = {
         _patch(StoreCache, "contact_since_s", lambda cache, *agent: cache.liveness(*agent).fresh_since_s), ("I4",),
         idle_servers=(2,),
     ),
-    "idle agents hide the leader's absence": Planted(_returns(StoreCache, "_is_cut_off"), ("I4",), idle_servers=(6,)),
+    "idle agents hide the leader's absence": Planted(
+        _returns(HeartbeatArrivals, "_is_cut_off"), ("I4",), idle_servers=(6,)
+    ),
     "a site stays idle when an edge is isolated": Planted(
         _patch(IdleCoordinator, "_wake", lambda _: None), ("I2",), idle_servers=(5,)
     ),
@@ -401,7 +404,7 @@ PLANTED: dict[str, Planted] = {
         _returns(RollCall, "_may_need_leader"), ("I9",), idle_unhealthy=(6,)
     ),
     "an idle leader's rest counts as its absence": Planted(
-        _returns(StoreCache, "keep_contact"), ("I4",), idle_servers=(2,)
+        _returns(HeartbeatArrivals, "keep_contact"), ("I4",), idle_servers=(2,)
     ),
     "balance undoes affinity": Planted(
         _cause(MoveReason.BALANCE, vetoes=()), ("O1",), (Step("drain"),), cause=MoveReason.BALANCE

@@ -61,7 +61,7 @@ async def test_leader_cache_snapshot_shares_no_mutable_object_with_the_cache() -
     known = leader.cache
     known.prefix_index()
     unfilled = {name for name, field in vars(known).items() if field is None or field == {}}
-    flat = {"attachments", "drills", "egress", "problems", "standby_answers", "timed", "_leases", "_idle_until_s"}
+    flat = {"attachments", "drills", "egress", "problems", "standby_answers", "timed", "_leases"}
     flat |= {"_lease_counts", "address_lists", "gateway_filters"}  # their values are replaced, never changed
     assert unfilled <= {*flat, "_deferred", "_deleted", "_throttled"}, "fill a new field here, or list it if it is flat"
     ours, theirs = mutable_parts(known), mutable_parts(known.snapshot())
