@@ -133,6 +133,7 @@ MAX_DETAILED, MAX_PREFIXES = 3, 64
 LEARNING_S = 6.0
 """How long a host that has had its step may take to route a new port. Until then, a failed check says nothing."""
 _LEARNING_PAUSE_S = 0.1
+_UNCONFIRMED = "its route is not confirmed"
 _PROBE = ProbeNamespace()
 _VERDICTS, _CLOSED = frozenset(Verdict), (Verdict.CLOSED, Verdict.LOST)
 _OUTDATED_SCRIPT_INTERVAL_S, _CURRENT_SCRIPT_INTERVAL_S = 10, 60
@@ -158,12 +159,15 @@ class ReturnRoutes(Controller):
         self._notices = PortNotices(gateway, self._targets)
         self._channel: VerdictChannel | None = None
         self._held: set[str] = set()
+        self._reported: set[ReturnRoute] = set()
+        """The `_awaited` routes as of the last pass."""
         self._news, self._in_use = asyncio.Event(), asyncio.Event()
         self._seen_pools: object = None
         self._is_loaded = True
 
     async def setup(self) -> None:
         self._compute()
+        self._reported = self._awaited()
 
     def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
         """Another controller may load the table before `prepare`, and must not open a port without these rules."""
@@ -172,6 +176,10 @@ class ReturnRoutes(Controller):
 
     async def prepare(self) -> None:
         self._compute()
+        before, self._reported = self._reported, self._awaited()
+        if self._reported - before:
+            # The port's health check may pass before this pass ends, and the port would look served.
+            self._gateway.report()
         if not self._is_loaded:
             self._is_loaded = True
             await self._runtime.reconciler.ensure_rules()
@@ -228,6 +236,14 @@ class ReturnRoutes(Controller):
 
     def _forwards_with(self, *verdicts: Verdict) -> list[Forward]:
         return [route.forward for route in self._routes if route.forward and self._verdicts[route] in verdicts]
+
+    def _awaited(self) -> set[ReturnRoute]:
+        """Return the routes that have never worked, and that this gateway is to check once it has their next hop."""
+        own = {
+            address for pool in self._gateway.state.pools.values() if pool.holds for address in pool.floating_addresses
+        }
+        unproven = (route for route in self._routes if self._verdicts[route] in (Verdict.CLOSED, Verdict.HIDING))
+        return {route for route in unproven if route.next_hop in own}
 
     def _may_check(self, route: ReturnRoute) -> bool:
         """A check also sends from the gateway itself, which the filter of the allowed targets does not see.
@@ -392,7 +408,7 @@ class ReturnRoutes(Controller):
             yield kind.report(detail, prefixes, fix=fix, subject=" ".join(hosts[:MAX_DETAILED]))
 
     def _faults(self) -> Iterator[PathFault]:
-        held, taken = self._addresses.held(), self._addresses.taken()
+        held, taken, awaited = self._addresses.held(), self._addresses.taken(), self._awaited()
         for route, address in self._routes.items():
             result, verdict = self._results.get(route), self._verdicts[route]
             if isinstance(route, ScriptCheck) or self._lacks_step(route):
@@ -413,7 +429,9 @@ class ReturnRoutes(Controller):
                 is_unpinged = result is not None and route.checked_by_ping
                 fix = "let the host answer ping, or give --udp-request" if is_unpinged else ""
                 is_closed = is_unpinged and verdict in _CLOSED
-                yield _fault(route, address, "its route is not confirmed", fix, verdict, certain=is_closed)
+                yield _fault(route, address, _UNCONFIRMED, fix, verdict, certain=is_closed)
+            elif route.next_hop not in held and route in awaited:
+                yield _fault(route, address, _UNCONFIRMED, "", verdict, certain=False)
 
     async def close(self) -> None:
         if self._channel is not None:

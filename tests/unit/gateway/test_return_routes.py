@@ -158,6 +158,27 @@ async def test_a_converted_port_hides_its_clients_until_its_route_is_proven(chec
         assert not second.is_hiding and not second.is_closed
 
 
+@pytest.mark.parametrize("was_hidden", [False, True], ids=["new", "converted"])
+@pytest.mark.parametrize("holds", [False, True], ids=["standby", "owner"])
+async def test_an_owner_reports_an_unproven_route_before_it_has_the_address_or_checks_the_port(holds, was_hidden):
+    async with started() as gateway:
+        gateway.held, reported = set(), []
+        gateway.agent.report = lambda: reported.append([fault.detail for fault in gateway.routes.faults()])
+        if was_hidden:
+            await gateway.serve(replace(ROUTED, holds=holds, forwards=(replace(WEB, masquerade=True),)))
+        for _ in range(2):
+            await gateway.serve(replace(ROUTED, holds=holds))
+    assert [detail.rpartition(": ")[2] for (detail,) in reported] == ["its route is not confirmed"] * holds
+
+
+async def test_a_restarted_gateway_sends_no_report_before_it_has_checked_its_host():
+    async with started() as first:
+        await first.serve(replace(ROUTED, holds=True))
+    async with started(first.agent.state) as second:
+        await second.routes.prepare()
+        assert not second.agent.report.called
+
+
 async def test_a_firewall_that_limits_the_check_does_not_close_a_proven_port(check):
     check.return_value = RouteResult.PRESENT
     async with started() as gateway:
