@@ -32,7 +32,7 @@ _CHECK_NFT = """\
 command -v nft >/dev/null || fail "Install the package nftables first."
 """
 _WRITE = """\
-cat > /etc/@NAME@.new <<'PROGRAM' && mv /etc/@NAME@.new /etc/@NAME@.sh || exit
+cat > /etc/@NAME@.sh.new <<'PROGRAM' && mv /etc/@NAME@.sh.new /etc/@NAME@.sh || exit
 {program}PROGRAM
 set -- '{command}'; . /etc/@NAME@.sh
 """

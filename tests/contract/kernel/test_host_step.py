@@ -3,6 +3,7 @@
 import asyncio
 import socket
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 
@@ -100,6 +101,16 @@ async def test_later_ports_need_no_step_and_their_services_see_their_clients(sit
     service, peer = site.socket(site.host, "", 5060), site.socket(site.internet, site.client)
     assert source_of(service, peer) == (site.public, 5060)
     assert site.next_hop(22) == site.neighbour and site.leaked() == 0
+
+
+def test_a_repeated_step_shares_no_draft_with_the_program_that_is_saving_its_ports(site, tmp_path):
+    site.install()
+    base = tmp_path / file_name(site.service)
+    program = Path(f"{base}.sh").read_text()
+    with Path(f"{base}.new").open("w") as draft_of_the_list:
+        site.install()
+        draft_of_the_list.write("version 1\n")
+    assert Path(f"{base}.sh").read_text() == program
 
 
 def test_the_host_routes_the_sources_from_which_gateways_check_a_port(site):
