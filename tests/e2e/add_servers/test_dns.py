@@ -19,7 +19,7 @@ CUT = "table inet cut { chain c { type filter hook forward priority 0; policy dr
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with SeveralServers(tmp_path_factory.mktemp("dns")) as made:
+    with SeveralServers(tmp_path_factory.mktemp("dns"), installed=True) as made:
         made.knot = made.enter_context(Knot(made.folder, CLIENT, made.client.pid))
         made.start_receiver()
         made.boot(SECOND, THIRD)

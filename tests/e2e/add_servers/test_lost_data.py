@@ -17,7 +17,7 @@ RECOVER = "bgplb etcd recover"
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with SeveralServers(tmp_path_factory.mktemp("lost")) as made:
+    with SeveralServers(tmp_path_factory.mktemp("lost"), installed=True) as made:
         made.start_receiver()
         made.command_s = 300  # five hosts unpack their packages at once
         made.boot(SECOND, THIRD)

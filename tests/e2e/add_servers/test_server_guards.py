@@ -25,7 +25,7 @@ while True:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with SeveralServers(tmp_path_factory.mktemp("guards")) as made:
+    with SeveralServers(tmp_path_factory.mktemp("guards"), installed=True) as made:
         made.boot(SECOND)
         ip(made.internet, "address add 2001:db8:1::1/64 dev cloud nodad")
         ip(made[SERVER], f"address add {PUBLIC6}/64 dev eth0 nodad", "route add default via 2001:db8:1::1")

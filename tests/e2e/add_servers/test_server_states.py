@@ -26,7 +26,7 @@ SERVERS = SERVER, SECOND
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with SeveralServers(tmp_path_factory.mktemp("states")) as made:
+    with SeveralServers(tmp_path_factory.mktemp("states"), installed=True) as made:
         made.knot = made.enter_context(Knot(made.folder, CLIENT, made.client.pid))
         made.start_receiver()
         made.boot(SECOND)

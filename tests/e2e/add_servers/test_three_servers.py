@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeo
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with SeveralServers(tmp_path_factory.mktemp("three")) as made:
+    with SeveralServers(tmp_path_factory.mktemp("three"), installed=True) as made:
         made.boot(SECOND, THIRD)
         made.set_up_first()
         yield made

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeo
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with SeveralServers(tmp_path_factory.mktemp("two")) as made:
+    with SeveralServers(tmp_path_factory.mktemp("two"), installed=True) as made:
         made.boot(SECOND)
         made.set_up_first()
         yield made

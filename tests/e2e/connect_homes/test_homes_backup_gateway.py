@@ -36,9 +36,8 @@ def client_packets_on_lte(site):
 
 @pytest.mark.timed
 def test_traffic_returns_to_the_fibre_without_loss_and_a_flapping_fibre_causes_few_moves(tmp_path):
-    with HomesSite(tmp_path, tools=["iproute2", "nftables"]) as site:
+    with HomesSite(tmp_path, tools=["iproute2", "nftables"], installed=True) as site:
         site.put_on_lte("gw-b")
-        site.install_packages()
         site.init_and_join_in_turn()
         start_echo(site, 7000)
         start_echo(site, 7001)

@@ -16,8 +16,7 @@ class SiteWithoutFirewall(QuickStart):
 
 
 def test_a_router_finds_its_lan_and_another_host_asks(tmp_path):
-    with SiteWithoutFirewall(tmp_path, tools=["nftables"]) as site:
-        site.install_packages()
+    with SiteWithoutFirewall(tmp_path, tools=["nftables"], installed=True) as site:
         router, second = site["gw-a"], site["gw-b"]
         wire(router, "out", site.internet, "isp")
         ip(site.internet, "address add 100.64.9.1/24 dev isp")

@@ -51,8 +51,7 @@ class SurveyedSite(HomesSite):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with SurveyedSite(tmp_path_factory.mktemp("lans"), tools=["iproute2"]) as made:
-        made.install_packages()
+    with SurveyedSite(tmp_path_factory.mktemp("lans"), tools=["iproute2"], installed=True) as made:
         made.enter(SERVER, "bgplb init --open-firewall")
         assert "LAN gw-a" not in made.enter("gw-a", f"{PRINTED_JOIN} --open-firewall")
         made.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE} {HIDDEN}")

@@ -92,9 +92,8 @@ class TwoLines(HomesSite):
 
 @pytest.fixture
 def site(tmp_path) -> Iterator[TwoLines]:
-    with TwoLines(tmp_path) as made:
+    with TwoLines(tmp_path, installed=True) as made:
         made.add_backup_line()
-        made.install_packages()
         made.init_and_join_in_turn()
         made._start(made.service, "-c", ECHO)
         made.wait(lambda: made.service.run("ss", "-Hltn", "sport = 7000"), "the echo service")

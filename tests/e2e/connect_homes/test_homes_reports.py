@@ -31,7 +31,6 @@ class ReportedFaultsSite(BackupSite, HomesSite):
         self.backends["C"] = self.other_device
         self.elsewhere.add("gw-c")
         self.add_hosts({"gw-c": "192.168.1.13", "dns": DNS})
-        self.install_packages(names=["gw-c"])
         self.enter("gw-c", f"{PRINTED_JOIN} --open-firewall")
         for name in GATEWAYS:
             self[name].type(f"rm -f /etc/resolv.conf; echo nameserver {DNS} >/etc/resolv.conf")
@@ -59,7 +58,9 @@ class ReportedFaultsSite(BackupSite, HomesSite):
 
 @pytest.fixture(scope="module")
 def shared_site(tmp_path_factory):
-    with ReportedFaultsSite(tmp_path_factory.mktemp("reports"), tools=["iproute2", "dnsmasq-base"]) as site:
+    with ReportedFaultsSite(
+        tmp_path_factory.mktemp("reports"), tools=["iproute2", "dnsmasq-base"], installed=True
+    ) as site:
         site.set_up()
         yield site
 

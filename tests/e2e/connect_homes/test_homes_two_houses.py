@@ -46,9 +46,8 @@ def interrupt(site, begin, end):
 
 
 def test_no_client_reaches_the_wrong_house_through_cuts_reboots_and_a_stopped_etcd(tmp_path):
-    with TwoHouses(tmp_path) as site:
+    with TwoHouses(tmp_path, installed=True) as site:
         site.move_to_second_house("gw-b")
-        site.install_packages()
         site.enter(SERVER, "bgplb init --open-firewall")
         site.enter("gw-a", f"{PRINTED_JOIN} --open-firewall")
         site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE} {HIDDEN}")

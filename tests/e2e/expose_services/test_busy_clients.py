@@ -55,8 +55,7 @@ def read(site, command):
 def site(tmp_path_factory):
     if not (table := conntrack_usage()) or not 2 * ATTEMPTS < table.limit <= 2**18:
         pytest.skip("needs nf_conntrack_max from 32,768 to 262,144")
-    with QuickStart(tmp_path_factory.mktemp("busy")) as site:
-        site.install_packages()
+    with QuickStart(tmp_path_factory.mktemp("busy"), installed=True) as site:
         site.play([each for each in COMMANDS if "verify" not in each[1]])
         ip(site.client, f"address add {BUSY}/24 dev eth0")
         site.listen(site[SERVER], 22)

@@ -17,8 +17,7 @@ CAUSE = "blocked outside the server, probably by its provider's firewall"
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with QuickStart(tmp_path_factory.mktemp("outside")) as site:
-        site.install_packages()
+    with QuickStart(tmp_path_factory.mktemp("outside"), installed=True) as site:
         assert "PASSED" in site.play()
         site.listen(site.service, 80)
         yield site

@@ -64,8 +64,7 @@ def greeting(host, port):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Ipv6Site(tmp_path_factory.mktemp("site"), tools=["iproute2"]) as made:
-        made.install_packages()
+    with Ipv6Site(tmp_path_factory.mktemp("site"), tools=["iproute2"], installed=True) as made:
         made.replace_ipv4()
         made.wait(lambda: made.serves(SERVICE_IPV6, PORT), "the network")
         made.enter(SERVER, f"bgplb init --address {PUBLIC_IPV6}")

@@ -41,8 +41,7 @@ class Site(QuickStart):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with Site(tmp_path_factory.mktemp("routing"), tools=["iproute2", "nftables"]) as site:
-        site.install_packages()
+    with Site(tmp_path_factory.mktemp("routing"), tools=["iproute2", "nftables"], installed=True) as site:
         site.enter(SERVER, "bgplb init --open-firewall")
         site.enter(GATEWAY, f"{site.join} --open-firewall")
         site.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}:443 {HIDDEN}")

@@ -94,8 +94,7 @@ def get(connection):
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     need("curl", "openssl")
-    with CaddySite(folder := tmp_path_factory.mktemp("caddy")) as made:
-        made.install_packages()
+    with CaddySite(folder := tmp_path_factory.mktemp("caddy"), installed=True) as made:
         made.init_and_join()
         made.add_hosts({WEB: WEB_ADDRESS})
         made[WEB].receive(download(made.system, folder / "caddy", "caddy", "nftables"), "/var/cache/apt/archives")

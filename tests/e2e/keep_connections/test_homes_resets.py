@@ -52,8 +52,7 @@ def is_reset(connection):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with QuickStart(tmp_path_factory.mktemp("resets"), tools=["nftables"]) as made:
-        made.install_packages()
+    with QuickStart(tmp_path_factory.mktemp("resets"), tools=["nftables"], installed=True) as made:
         for host in (made.service, *(made[name] for name in GATEWAYS)):
             made._start(host, "-c", ECHO, "7000")
         made._start(made.service, "-m", "http.server", "8080", cwd=tmp_path_factory.mktemp("web"))

@@ -111,7 +111,7 @@ class FreezableSite(SeveralServers):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with FreezableSite(tmp_path_factory.mktemp("hung")) as made:
+    with FreezableSite(tmp_path_factory.mktemp("hung"), installed=True) as made:
         made.boot(SECOND)
         made[SERVER].run("/usr/lib/bgplb/bin/nft", FIREWALL)
         made.set_up_first()

@@ -43,8 +43,7 @@ class NeglectedSite(SeveralServers):
 
 @pytest.fixture(scope="module")
 def installed(tmp_path_factory):
-    with NeglectedSite(tmp_path_factory.mktemp("neglect")) as site:
-        site.install_packages()
+    with NeglectedSite(tmp_path_factory.mktemp("neglect"), installed=True) as site:
         site.set_up_first()
         site.start_receiver()
         url = f"http://{MONITOR}:{site.web.port}"

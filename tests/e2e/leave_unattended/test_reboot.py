@@ -42,9 +42,8 @@ class MonitoredSite(QuickStart):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with MonitoredSite(tmp_path_factory.mktemp("reboot")) as made:
+    with MonitoredSite(tmp_path_factory.mktemp("reboot"), installed=True) as made:
         made.web = made.enter_context(inside(made.internet.pid, HttpReceiver, None, first_hop(PUBLIC)))
-        made.install_packages()
         made.enter(SERVER, "bgplb init --open-firewall")
         made.enter(SERVER, "bgplb page on")
         made.enter(SERVER, f"bgplb notify add {made.web.url}/hook")

@@ -22,8 +22,7 @@ SHUTDOWN = "[Unit]\nDefaultDependencies=no\nRequires=shutdown.target\nAfter=shut
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with QuickStart(tmp_path_factory.mktemp("restarts")) as made:
-        made.install_packages()
+    with QuickStart(tmp_path_factory.mktemp("restarts"), installed=True) as made:
         made.init_and_join()
         for host, port in ((made.service, ROUTED), (made.service, HIDDEN), *((made[x], LOCAL) for x in GATEWAYS)):
             made.spawn(host, sys.executable, "-c", ECHO, str(port))

@@ -29,8 +29,7 @@ class IdleSite(SeveralServers):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with IdleSite(tmp_path_factory.mktemp("resting")) as made:
-        made.install_packages()
+    with IdleSite(tmp_path_factory.mktemp("resting"), installed=True) as made:
         made.set_up_first()
         made.active, made.off = sorted(GATEWAYS, key=made.owner().__ne__)
         made.power_off(made.off)

@@ -57,8 +57,7 @@ class RecoverableSite(ReplaceableSite):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RecoverableSite]:
-    with RecoverableSite(tmp_path_factory.mktemp("recovery"), tools=["openssl"]) as made:
-        made.install_packages()
+    with RecoverableSite(tmp_path_factory.mktemp("recovery"), tools=["openssl"], installed=True) as made:
         made.init_and_join()
         (made.key,) = PRINTED_KEY.findall(made.printed)
         made.enter(SERVER, f"bgplb expose 443/tcp --to {SERVICE}:443")

@@ -17,8 +17,7 @@ pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timed
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ReplaceableSite]:
-    with ReplaceableSite(tmp_path_factory.mktemp("restore")) as made:
-        made.install_packages()
+    with ReplaceableSite(tmp_path_factory.mktemp("restore"), installed=True) as made:
         made.init_and_join()
         made.enter(SERVER, f"bgplb expose 443/tcp --to 192.168.1.20:443 --address {PUBLIC}")
         made.wait_healthy()

@@ -13,7 +13,7 @@ HOSTS = *SERVERS, *GATEWAYS
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with AgingServers(tmp_path_factory.mktemp("extension")) as made:
+    with AgingServers(tmp_path_factory.mktemp("extension"), installed=True) as made:
         made.boot(SECOND, THIRD)
         made.set_up_first()
         made.add_server(SECOND)

@@ -23,7 +23,7 @@ KEYS = "find /etc/bgplb /var/lib/bgplb -name '*.key' -exec sha256sum {} + | cut 
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with AgingServers(tmp_path_factory.mktemp("certificates")) as made:
+    with AgingServers(tmp_path_factory.mktemp("certificates"), installed=True) as made:
         made.boot(SECOND)
         made.set_up_first()
         yield made

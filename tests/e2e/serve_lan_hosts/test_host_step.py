@@ -72,8 +72,7 @@ def sources(connections):
 
 
 def test_one_step_serves_all_ports_through_a_power_cut_and_can_be_undone(tmp_path):
-    with Site(tmp_path, tools=["nftables"]) as site:
-        site.install_packages()
+    with Site(tmp_path, tools=["nftables"], installed=True) as site:
         site.init_and_join()
         site.add_hosts({"nas": HOST})
         nas, seen = site["nas"], [CLIENT] * 200

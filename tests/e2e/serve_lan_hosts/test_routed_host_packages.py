@@ -32,8 +32,7 @@ def leaves_from(site):
 
 
 def test_a_lan_host_keeps_its_routes_through_a_reboot_and_loses_all_of_them_at_the_end(tmp_path):
-    with QuickStart(tmp_path, tools=["nftables"]) as site:
-        site.install_packages()
+    with QuickStart(tmp_path, tools=["nftables"], installed=True) as site:
         site.play(COMMANDS[:3])
         site.add_hosts({"mail": HOST})
         mail = site["mail"]

@@ -27,8 +27,7 @@ MANIFEST = "/etc/bgplb/manifests/expose-tcp-443.yaml"
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     """The NAS runs Debian's BIND with its own access lists, and nginx."""
-    with QuickStart(folder := tmp_path_factory.mktemp("seen"), tools=["nftables"]) as made:
-        made.install_packages()
+    with QuickStart(folder := tmp_path_factory.mktemp("seen"), tools=["nftables"], installed=True) as made:
         made.init_and_join()
         made.add_hosts({"nas": NAS})
         made["nas"].receive(download(made.system, folder / "nas", "bind9", "nginx"), "/var/cache/apt/archives")

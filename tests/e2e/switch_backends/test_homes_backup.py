@@ -20,7 +20,7 @@ class OpenBackupSite(BackupSite):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with OpenBackupSite(tmp_path_factory.mktemp("backup"), tools=["iproute2"]) as site:
+    with OpenBackupSite(tmp_path_factory.mktemp("backup"), tools=["iproute2"], installed=True) as site:
         site.set_up()
         site.start("A", 80)
         site.start("B", 80)

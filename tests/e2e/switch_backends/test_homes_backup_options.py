@@ -15,7 +15,7 @@ FORBIDDEN = "192.168.1.22"
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with BackupSite(tmp_path_factory.mktemp("options"), tools=["iproute2"]) as site:
+    with BackupSite(tmp_path_factory.mktemp("options"), tools=["iproute2"], installed=True) as site:
         site.set_up(*(f"--allow-target {each}" for each in (A, B, "gateway")))
         yield site
 

@@ -72,8 +72,9 @@ def ask(connection):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with NamedBackendSite(tmp_path_factory.mktemp("names"), tools=["iproute2", "dnsmasq-base", "busybox"]) as site:
-        site.install_packages()
+    with NamedBackendSite(
+        tmp_path_factory.mktemp("names"), tools=["iproute2", "dnsmasq-base", "busybox"], installed=True
+    ) as site:
         site.add_hosts({"dns": DNS, "nas": FIRST})
         site["dns"].write("/etc/reservations", "")
         site["nas"].write("/root/on-lease", ON_LEASE, 0o755)

@@ -59,7 +59,6 @@ class BackupSite(QuickStart):
         self.backends = {"A": self.service, "B": self.enter_context(closing(NetworkNamespace("backup")))}
         self._connect(self.backends["B"], B)
         self._programs: dict[tuple[str, int], subprocess.Popen] = {}
-        self.install_packages()
         self.init_and_join_in_turn(*join_options)
 
     def start(self, name: str, port: int, *, udp: bool = False) -> None:

@@ -107,6 +107,7 @@ def configure(spec: dict[str, object], root: Path) -> None:
     units = root / "etc/systemd/system"
     units.mkdir(parents=True, exist_ok=True)
     for unit in MASKED:
+        (units / unit).unlink(missing_ok=True)  # the system may be the copy of another host's
         (units / unit).symlink_to("/dev/null")
     for target, text in spec["files"].items():  # type: ignore[attr-defined]
         path = root / target.lstrip("/")

@@ -85,6 +85,12 @@ def apt_get(system: str, folder: Path, *arguments: str) -> None:
         subprocess.run(["apt-get", *options, "-qq", *arguments], cwd=folder, timeout=BUILD_TIMEOUT_S, check=True)
 
 
+def install_tools(host: SystemdMachine, names: Iterable[str], archives: Iterable[Path]) -> None:
+    """Install Debian packages from the files that `download` has returned."""
+    host.receive(archives, "/var/cache/apt/archives")
+    host.run("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "install", "--no-install-recommends", *names)
+
+
 class HomeSite(ExitStack):
     """The hosts, without bgplb. ufw admits only port 22, and the service listens on TCP port 443.
 
@@ -206,8 +212,7 @@ class HomeSite(ExitStack):
         return self.system
 
     def _prepare(self, host: SystemdMachine) -> None:
-        host.receive(self._archives, "/var/cache/apt/archives")
-        host.run("env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "install", "--no-install-recommends", *self.tools)
+        install_tools(host, self.tools, self._archives)
         if "ufw" in self.firewall:
             host.type("ufw allow 22/tcp; ufw --force enable")
 

@@ -2,20 +2,24 @@
 
 import json
 import re
+import shutil
+import subprocess
 import time
 from collections.abc import Iterable
 from contextlib import closing
-from functools import partial
+from functools import cache, partial
 from http.client import HTTPConnection
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import Any
 
 from orchestrator.client.errors import ExitCode
 from tests.support.host_step import with_steps
 from tests.support.notify.receivers import HttpReceiver, inside
 from tests.support.repository.pages import read_page
-from tests.support.sites.built import packages
-from tests.support.sites.home_site import CLIENT, GATEWAYS, SERVER, HomeSite
+from tests.support.repository.sources import REPOSITORY
+from tests.support.sites.built import debian, once_per_run, packages
+from tests.support.sites.home_site import CLIENT, GATEWAYS, SERVER, HomeSite, download, install_tools
 from tests.support.sites.systemd_machine import COMMAND_S, SystemdMachine
 
 INSTALL, AS_WRITTEN = (
@@ -35,8 +39,42 @@ def join_command(output: str) -> str:
     return command
 
 
+def _kind(host: str) -> str:
+    return "gateway" if host.startswith("gw-") else "server"
+
+
+def _install(host: SystemdMachine, built: Path, timeout_s: float = COMMAND_S) -> None:
+    """Type the README's command that installs the packages, which `make packages` has written to `built`."""
+    kind = _kind(host.name)
+    host.run("rm", "-rf", f"/root/{kind}")
+    host.receive((built / kind).glob("*.deb"), f"/root/{kind}")
+    command = dict(INSTALL).get(host.name) or dict(INSTALL)[GATEWAYS[0] if kind == "gateway" else SERVER]
+    done = host.ask("sh", "-ec", f"cd; {command}", timeout_s=timeout_s)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+@cache
+def _installed_system(kind: str, firewall: tuple[str, ...]) -> str:
+    """The root file system of a server or gateway after that command. All sites of a test run share it."""
+    root = REPOSITORY / "build/installed" / "-".join((kind, *firewall))
+
+    def make() -> None:
+        shutil.rmtree(root, ignore_errors=True)
+        name = "gw-template" if kind == "gateway" else "server-template"
+        with TemporaryDirectory() as folder, closing(SystemdMachine(Path(folder), name, debian())) as host:
+            install_tools(host, firewall, download(debian(), Path(folder, "archives"), *firewall))
+            _install(host, packages()[0].parent)
+            subprocess.run(["cp", "--archive", "--one-file-system", f"/proc/{host.pid}/root/.", root], check=True)
+
+    once_per_run(root, make)
+    return str(root)
+
+
 class QuickStart(HomeSite):
-    """A site that prints each command with its output and duration."""
+    """A site that prints each command with its output and duration.
+
+    If it is `installed`, its servers and gateways boot with this checkout's packages, and have not joined a site.
+    """
 
     join, command_s = "", COMMAND_S
     asked = SERVER
@@ -44,19 +82,18 @@ class QuickStart(HomeSite):
     printed = ""
     """The output of all commands."""
 
+    def __init__(self, *arguments, installed: bool = False, **options) -> None:
+        self.is_installed = installed
+        super().__init__(*arguments, **options)
+
+    def system_of(self, name: str) -> str:
+        if self.is_installed and name.startswith((SERVER, "gw-")):
+            return _installed_system(_kind(name), self.firewall)
+        return self.system
+
     def install_packages(self, folder: Path | None = None, names: Iterable[str] = ()) -> None:
         """Install the packages that `make packages` wrote to `folder`, by default this checkout's."""
-        built = folder or packages()[0].parent
-
-        def install(host: SystemdMachine) -> None:
-            kind = "gateway" if host.name.startswith("gw-") else "server"
-            host.run("rm", "-rf", f"/root/{kind}")
-            host.receive((built / kind).glob("*.deb"), f"/root/{kind}")
-            command = dict(INSTALL).get(host.name) or dict(INSTALL)[GATEWAYS[0] if kind == "gateway" else SERVER]
-            done = host.ask("sh", "-ec", f"cd; {command}", timeout_s=self.command_s)
-            assert done.returncode == 0, done.stdout + done.stderr
-
-        self.in_parallel(install, names)
+        self.in_parallel(partial(_install, built=folder or packages()[0].parent, timeout_s=self.command_s), names)
 
     def enter(self, host: str, command: str, exit_code: int = 0) -> str:
         """Run a command and return all its output. Either form of the join gets the token that `bgplb init` printed.

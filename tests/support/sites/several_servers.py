@@ -71,7 +71,7 @@ class SeveralServers(QuickStart):
         return (self.internet, "provider") if address == PRIVATE else super()._switch(address)
 
     def boot(self, *servers: str, packages: Path | None = None) -> None:
-        """Boot more servers, and install the packages everywhere."""
+        """Boot more servers, and install the packages everywhere unless the site `is_installed`."""
         self.abroad = self.enter_context(closing(NetworkNamespace("abroad")))
         self._add_long_link("abroad", self.abroad, Line(SECOND_RTT_MS))
         ip(self.abroad, "link add cloud up type bridge forward_delay 0", "link set out master cloud")
@@ -80,7 +80,8 @@ class SeveralServers(QuickStart):
         ip(self.internet, f"address add {first_hop(PRIVATE)}/24 dev provider")
         self.internet.run("nft", ONE_TO_ONE_NAT.replace(PUBLIC, ADDRESSES[THIRD]).replace("cloud", "provider"))
         self.add_hosts({name: PRIVATE if name == THIRD else ADDRESSES[name] for name in servers})
-        self.install_packages(packages)
+        if not self.is_installed:
+            self.install_packages(packages)
 
     def set_up_first(self) -> None:
         """Set up a site with one server, both gateways, and a TCP and a UDP port."""
