@@ -8,6 +8,7 @@ import ctypes
 import fcntl
 import itertools
 import os
+import re
 import socket
 import struct
 import subprocess
@@ -118,6 +119,10 @@ class Router(ExitStack):
 
     def load(self, ruleset):
         self.run("nft", "-f", "-", text=transaction("inet bgplb", ruleset))
+
+    def counted(self, chain):
+        """The packets that the counters of a loaded chain have seen."""
+        return sum(map(int, re.findall(r"counter packets (\d+)", self.run("nft", f"list chain inet bgplb {chain}"))))
 
     async def add_rules(self, rules):
         wanted = dict.fromkeys(rules)

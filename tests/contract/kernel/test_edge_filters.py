@@ -115,6 +115,12 @@ async def test_an_open_flow_ends_but_not_one_that_the_service_opened(gateway, at
     assert gateway.router.send("t0", at.stranger, at.pool, tcp(22, source_port=80))
 
 
+async def test_a_datagram_from_the_service_opens_its_port_to_no_stranger(gateway, at):
+    await gateway.enforce(replace(gateway.ssh, protocol="udp", sources=only(at.friend)))
+    assert gateway.router.send("lan", at.pool, at.stranger, udp(5000, source_port=22))
+    assert not gateway.router.send("t0", at.stranger, at.pool, udp(22, source_port=5000))
+
+
 async def test_a_client_passes_if_any_mapping_of_the_pools_port_admits_it(gateway, at):
     await gateway.enforce(replace(gateway.ssh, sources=only(at.friend)), replace(gateway.ssh, address=at.second))
     assert gateway.served() == BOTH

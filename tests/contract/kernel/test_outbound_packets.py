@@ -76,6 +76,7 @@ def test_nftables_alone_keeps_a_host_off_the_home_line(gateway, at):
     assert not gateway.may_send(at.host, gateway.icmp("redirect"))
     assert gateway.may_send(at.host, gateway.icmp("echo-request"))
     assert gateway.may_send(at.neighbour, gateway.icmp("redirect"))
+    assert (gateway.counted("outbound_guard"), gateway.counted("outbound_redirects")) == (1, 1)
     gateway.ip(f"route add {at.internet} via {at.session} dev lan")
     assert gateway.send("home", at.host, at.internet, udp(53)), "on its way to the pool's owner"
 
@@ -94,6 +95,7 @@ def test_a_packet_enters_the_tunnel_only_from_the_pool_with_the_longest_prefix(g
     assert gateway.send("lan", at.host, at.internet, tcp(80)) == ("t0", at.pool)
     assert gateway.send("lan", at.neighbour, at.internet, tcp(80)) == ("t0", at.other_pool)
     assert not gateway.send("lan", at.host, at.internet, tcp(80, SYN | FIN)), "NAT skips an invalid packet"
+    assert gateway.counted("outbound_last") == 1
 
 
 def test_the_chains_have_names_that_no_other_rule_set_uses():

@@ -56,6 +56,7 @@ def test_a_gateway_admits_pools_translated_requests_replies_and_tunnel_traffic(h
     for tunnel in ends.devices:
         assert host.send(tunnel, at.client, at.pool, tcp(22))
         assert not host.send(tunnel, at.client, at.server, tcp(22))
+    assert host.counted("tunnel_in") == len(ends.devices)
     assert host.send("t0", at.client, at.server, tcp(8080))
     assert host.send("lan", at.server, at.peer, udp(53, source_port=5000))
     assert host.send("t0", at.peer, at.server, udp(5000, source_port=53))
@@ -125,6 +126,14 @@ def test_an_edge_keeps_a_gateways_own_packets_in_the_tunnels(host, at, ends):
         assert host.send("t0", at.peer, at.printer, segment)
     assert host.send("t0", at.peer, at.client, host.icmp("unreachable"))
     assert host.send("t0", at.peer, at.other_peer, udp(40000))
+    assert host.send("lan", at.peer, at.client, udp(40000)), "another network may use the same addresses"
+
+
+def test_a_gateways_own_address_opens_no_connection_to_the_edges_public_address(host, at, ends):
+    host.ip(f"route add local {at.client} dev lo")
+    host.load(edge_filter(ends, [at.peer], [at.pool]))
+    assert not host.send("t0", at.peer, at.client, tcp(22))
+    assert host.send("t0", at.pool, at.client, tcp(22)) == "local"
 
 
 def test_an_edge_tells_peers_from_the_pools_between_them(host, at, ends):

@@ -3,7 +3,8 @@
 mutmut's own runner skips properties, other decorated functions, constants and module-level tables, so only its
 operators are used.
 
-Wording is not mutated. Wording is any string literal or f-string whose text contains a space.
+Wording is not mutated. Wording is any string literal or f-string whose text contains a space. In a file that
+imports `dataplane.nft.syntax`, strings are nftables rules instead, and get the operators of `rule_text`.
 """
 
 import re
@@ -14,6 +15,8 @@ from itertools import takewhile
 import libcst as cst
 from libcst.metadata import CodeRange, MetadataWrapper, WhitespaceInclusivePositionProvider
 from mutmut.mutation.mutators import mutation_operators
+
+from tests.support.mutants import rule_text
 
 # A change of case tells nothing that `string.wrap` does not.
 OPERATORS = [
@@ -44,14 +47,13 @@ def mutants(source: str, only: Collection[str] = ()) -> list[Mutant]:
     wrapper = MetadataWrapper(cst.parse_module(source), unsafe_skip_copy=True)
     positions = wrapper.resolve(WhitespaceInclusivePositionProvider)
     found, unmatched = [], set(only)
-    for node, parents in _walk(wrapper.module, ()):
+    has_rules = "from dataplane.nft.syntax import " in source
+    for node, parents in _walk(wrapper.module, (), has_rules):
         scope = ".".join(each.name.value for each in parents if isinstance(each, cst.ClassDef | cst.FunctionDef))
         matched = {name for name in only if f"{scope}.".startswith(f"{name}.")}
         if only and not matched:
             continue
-        for mutated in (each for type_, mutate in OPERATORS if isinstance(node, type_) for each in mutate(node)):
-            if _removes_wording(node, mutated):
-                continue
+        for mutated in _mutations(node, has_rules):
             if isinstance(node, cst.BaseCompoundStatement):  # its indentation depends on its parents
                 changed = wrapper.module.deep_replace(node, mutated).code
             else:  # a hundred times faster
@@ -69,12 +71,34 @@ def mutants(source: str, only: Collection[str] = ()) -> list[Mutant]:
 _Parents = tuple[cst.CSTNode, ...]
 
 
-def _walk(node: cst.CSTNode, parents: _Parents) -> Iterator[tuple[cst.CSTNode, _Parents]]:
-    if isinstance(node, cst.Annotation | cst.Decorator) or _is_wording(node):
+def _walk(node: cst.CSTNode, parents: _Parents, has_rules: bool) -> Iterator[tuple[cst.CSTNode, _Parents]]:
+    is_docstring = isinstance(node, cst.Expr) and _is_wording(node.value)
+    if isinstance(node, cst.Annotation | cst.Decorator) or is_docstring or (_is_wording(node) and not has_rules):
         return
     yield node, parents
     for child in node.children:
-        yield from _walk(child, (*parents, node))
+        yield from _walk(child, (*parents, node), has_rules)
+
+
+def _mutations(node: cst.CSTNode, has_rules: bool) -> Iterator[cst.CSTNode]:
+    if has_rules and isinstance(node, cst.SimpleString | cst.FormattedString):
+        yield from _rule_mutations(node)
+    if not _is_wording(node):
+        general = (each for type_, mutate in OPERATORS if isinstance(node, type_) for each in mutate(node))
+        yield from (each for each in general if not _removes_wording(node, each))
+
+
+def _rule_mutations(node: cst.SimpleString | cst.FormattedString) -> Iterator[cst.CSTNode]:
+    if isinstance(node, cst.SimpleString):
+        for text in rule_text.changes(node.raw_value):
+            yield node.with_changes(value=node.prefix + node.quote + text + node.quote)
+    elif _is_wording(node):
+        fields = (x.value if isinstance(x, cst.FormattedStringText) else f"{{{n}}}" for n, x in enumerate(node.parts))
+        for text in rule_text.changes("".join(fields)):
+            pieces = enumerate(re.split(r"\{(\d+)\}", text))
+            yield node.with_changes(
+                parts=[node.parts[int(x)] if n % 2 else cst.FormattedStringText(x) for n, x in pieces]
+            )
 
 
 def _is_wording(node: cst.CSTNode) -> bool:

@@ -1,10 +1,11 @@
-"""The parts of `make mutants` that need no mutation tool: its list of targets, and when it fails."""
+"""The parts of `make mutants` that need no mutation tool: its targets, its changes to rules, and when it fails."""
 
 import tomllib
 
 import pytest
 
 from tests.support.mutants.report import EQUIVALENT, Result, problems, summary
+from tests.support.mutants.rule_text import changes
 from tests.support.mutants.targets import GROUPS
 from tests.support.repository.sources import REPOSITORY
 
@@ -36,3 +37,21 @@ def test_killed_mutant_listed_as_equivalent_is_reported_as_a_stale_entry():
 def test_stale_equivalent_mutant_is_shown_with_its_likely_successor():
     _, problem = problems([KILLED, SURVIVOR], ["g: number = [-0-]{+1+}"])
     assert problem.startswith("stale entry") and problem.endswith(SURVIVOR.name)
+
+
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("iifname {1} drop", ["oifname {1} drop", "iifname {1} accept", "drop", "iifname != {1} drop", "iifname {1}"]),
+        ("{0} goto {2}_out", ["{0} jump {2}_out", "goto {2}_out", "{0}"]),
+        ("{0} saddr != {2} {4}", ["{0} daddr != {2} {4}", "{4}", "{0} saddr {2} {4}", "{0} saddr != {2}"]),
+        ("udp dport >= 1024", ["udp sport >= 1024", "", "udp dport < 1024"]),
+        ("ct mark & {1} == 0 counter", ["counter", "ct mark & {1} != 0 counter", "ct mark & {1} == 0"]),
+        ("ct state invalid,new", ["", "ct state new", "ct state invalid"]),
+        ("icmp type {{ a, b }}", ["", "icmp type != {{ a, b }}"]),
+        ("return", ["drop", ""]),
+        ("tunnel_in", []),
+    ],
+)
+def test_a_rule_has_one_word_swapped_or_one_clause_dropped_or_negated(text, expected):
+    assert list(changes(text)) == expected
