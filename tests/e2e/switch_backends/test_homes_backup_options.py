@@ -101,7 +101,7 @@ def test_both_backends_see_their_clients_and_the_first_to_recover_serves(site):
     site.enter(SERVER, "bgplb expose range 192.168.1.240-192.168.1.247")
     site.enter(SERVER, f"bgplb expose 8080/tcp --to {A} --backup {B} --keep-client-address --wait 0 >/dev/null")
     site.route_replies("A", A)
-    site.wait(lambda: f"the replies of {B}:8080/tcp" in site.status()["verdict"]["text"], "the missing route")
+    site.wait(lambda: f"{B} has not taken its step" in site.status()["verdict"]["text"], "the missing step")
     assert site.status()["verdict"]["word"] == "DEGRADED"
     site.route_replies("B", B)
     site.wait_healthy()
