@@ -64,11 +64,13 @@ def test_traffic_returns_to_the_fibre_without_loss_and_a_flapping_fibre_causes_f
         site.restore()
         site.wait(lambda: set(owners(site).values()) == {"gw-a"}, "the failback", 120)
         site.wait_healthy()
-        counted = client_packets_on_lte(site)
-        time.sleep(5)
         results = [each.stop() for each in probes]
         print(f"failback: {results}")
         assert all(each.lost == 0 and each.sent > 1000 for each in results)
+        counted = client_packets_on_lte(site)
+        new_flows = Probes(site, 7000), Probes(site, 7001)
+        time.sleep(5)
+        assert [each.stop().lost for each in new_flows] == [0, 0]
         assert client_packets_on_lte(site) == counted > 1000
 
         interval_s = (began_s + PERIOD_S - time.monotonic()) / (FLAPS - 1)

@@ -131,7 +131,7 @@ def test_expose_prints_the_rule_for_a_closed_sync_port_and_promises_no_connectio
     lab.run_on("gw-b", "nft", closed)
     until(lambda: kept() == {False}, "the loss of sync", 40)
     printed = expose(lab, f"{PORT}/tcp --to {SERVICE}")
-    assert "On gw-b, run:" in printed and "3780" in printed and "Connections survive" not in printed
+    assert "On gw-b, run:" in printed and "3780" in printed and "connections survive" not in printed
     lab.run_on("gw-b", "nft", "delete table inet closed")
     until(lambda: kept() == {True}, "sync", 40)
 

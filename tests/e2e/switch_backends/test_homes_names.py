@@ -181,7 +181,7 @@ def test_a_cached_answer_is_replaced_after_its_ttl_and_without_etcd(site):
 
 def test_a_session_address_keeps_connections_to_a_name(site):
     site.enter(SERVER, "bgplb expose range 192.168.1.240-192.168.1.243")
-    assert "Connections survive" in site.enter(SERVER, "bgplb expose 7/tcp --keep-connections")
+    assert "Open connections survive" in site.enter(SERVER, "bgplb expose 7/tcp --keep-connections")
     site.wait_healthy()
     with site.connect() as connection:
         address, standby = ask(connection), site.standby()
