@@ -52,8 +52,8 @@ async def test_a_full_pool_keeps_newcomers_waiting_until_a_claim_is_released(ope
         for name in ("s0", "s1", "s2"):
             await has(operator, name, *before[name])
         await operator.until(OURS, "admin", lambda x: "release Service/default/s3" in str(x["status"]), "it is told")
-        pool = await operator.get(POOLS, "web")
-        assert (reason(pool, "Claimed"), pool["status"]["addressesFree"]) == ("ObjectsVanished", 0)
+        pool = await operator.until(POOLS, "web", lambda x: x["status"]["addressesFree"] == 0, "it is shown as full")
+        assert reason(pool, "Claimed") == "ObjectsVanished"
     assert ever_held(versions) == {(name, *before[name]) for name in ("s0", "s1", "s2")}
     assert (await release(operator, "Service/default/s3")).accepted
     await has(operator, "admin", *before["s3"])

@@ -36,11 +36,14 @@ tunnel = socket.socket(type=socket.SOCK_DGRAM)
 tunnel.bind(("", 51820))
 server = socket.create_server(("127.0.0.1", 9178))
 tunnel.recv(1)"""
-BOOT_UNIT = """from pathlib import Path
-from orchestrator.site import firewall, systemd
-unit = systemd.HEADER + firewall.boot_unit(Path("/etc/bgplb"))
-Path("/etc/systemd/system/bgplb-firewall.service").write_text(unit)"""
-"""Writes the unit with which earlier releases restored the rules at boot."""
+BOOT_UNIT = """# Installed by bgplb
+[Service]
+Type=oneshot
+ExecStart=-/bin/true
+[Install]
+WantedBy=multi-user.target
+"""
+"""Stands for the unit with which earlier releases restored the rules, only at boot."""
 
 
 @pytest.fixture(scope="module")
@@ -154,7 +157,7 @@ def test_added_firewall_rules_survive_reloads(site):
 def test_an_upgrade_replaces_the_boot_unit_of_earlier_releases(site):
     server = site[SERVER]
     server.type("systemctl disable --now bgplb-firewall")
-    server.run("/usr/lib/bgplb/bin/python3", "-c", BOOT_UNIT)
+    server.write("/etc/systemd/system/bgplb-firewall.service", BOOT_UNIT)
     server.type("systemctl enable bgplb-firewall; dpkg -i server/bgplb_*.deb")
     reload_heals(site, SERVER, "systemctl restart nftables")
     assert "bgplb-firewall.service" in server.type(ENABLED)
