@@ -6,7 +6,15 @@ import pytest
 
 from fsm.fence import AcceptedCommand
 from fsm.records import EdgePool, GatewayObservation, Plan
-from orchestrator.edge.plans import choose_plan, due_plans, executed_plans, failover_log_fields, next_plans
+from fsm.types import family_of
+from orchestrator.edge.plans import (
+    choose_plan,
+    dead_gateways,
+    due_plans,
+    executed_plans,
+    failover_log_fields,
+    next_plans,
+)
 
 V4, V6 = "192.0.2.0/26", "2001:db8::/64"
 TO_B, TO_C = CHAIN = (Plan("gw-b", 4, 3), Plan("gw-c", 5, 4))
@@ -90,6 +98,11 @@ def test_a_dual_stack_pool_follows_the_only_family_that_works(family):
     partial = replace(DEAD, **{family: HEALTHY})
     assert due_plans(pools(prefixes=(V4, V6)), {"gw-a": partial, "gw-b": partial}) == {}
     assert due_plans(pools(prefixes=(V4, V6)), {"gw-a": DEAD, "gw-b": partial}) == {"web": 4}
+
+
+def test_a_gateway_that_lost_one_family_is_dead_for_that_family_and_for_dual_stack_pools():
+    dead = dead_gateways({"gw-a": replace(DEAD, ipv4=HEALTHY), "gw-b": HEALTHY})
+    assert dead == {("gw-a", family_of(prefixes)) for prefixes in ((V6,), (V4, V6))}
 
 
 def test_a_dual_stack_pool_stays_while_no_gateway_replies():

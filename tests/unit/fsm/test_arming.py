@@ -110,6 +110,7 @@ def test_failover_plans_are_replaced_when_their_targets_or_starting_epoch_are_ou
         ({"control_plane_degraded": True}, False),
         ({"edges": (SILENT,)}, False),
         ({"edges": (FRESH, SILENT)}, True),
+        ({"edges": (FRESH, SILENT), "spec": replace(SPEC, locator="fd50::/48")}, False),
         ({"edges": (SILENT, SILENT), "spec": PER_EDGE}, False),
         ({"edges": (FRESH, SILENT), "spec": PER_EDGE}, True),
     ],
@@ -151,4 +152,14 @@ def test_independent_edges_get_reserve_plans_that_continue_the_chain():
     arm_plans(draft)
     assert draft.record.plan == (Plan(FIRST, 9, 5),)
     assert draft.record.reserve[:2] == (Plan("gw-a", 10, 9), Plan(FIRST, 11, 10))
+    assert _plan_outdated(draft.record, seen) is None
+
+
+def test_independent_edges_keep_their_reserve_plans_while_no_standby_is_ready():
+    edges = tuple(EdgeSpec(f"edge-{n}", f"203.0.113.{n}", 1) for n in (1, 2))
+    group = EdgeGatewaySpec("group", edges, (), 2, decided_by="edges")
+    seen = replace(view(GatewayView(FIRST, Health.DEAD, ready=False), edges=(FRESH, FRESH)), group=group)
+    draft = PoolDraft(RECORD.state, RECORD, _plan_outdated(RECORD, seen), None, 8)
+    arm_plans(draft)
+    assert draft.record.reserve and not draft.record.plan
     assert _plan_outdated(draft.record, seen) is None
