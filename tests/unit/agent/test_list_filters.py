@@ -207,6 +207,13 @@ async def test_after_a_flush_a_port_returns_only_behind_a_filter_that_denies_eve
     edge.nft.ensure.assert_called_once_with("dnat")
 
 
+async def test_a_port_whose_deny_list_was_emptied_in_the_kernel_denies_everyone(edge):
+    await edge.expose(DENYING)
+    edge.table.sets = dict.fromkeys(edge.table.sets, (ranges_of([]), 4))
+    await edge.reconciler.ensure_rules()
+    assert edge.filters(DENYING, lists=[])
+
+
 @pytest.mark.parametrize(("rules", "is_complete"), [(None, False), (None, True), ("rules", False)])
 async def test_the_main_table_is_removed_only_by_an_agent_that_knows_its_state(edge, rules, is_complete):
     edge.desired = DesiredState(KernelState(nft=rules), is_complete=is_complete)

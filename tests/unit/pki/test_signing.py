@@ -197,6 +197,14 @@ def test_a_revocation_is_lifted_only_on_request(pki):
         crl.update_crl(pki, NOW)
 
 
+def test_each_lifted_revocation_is_recorded_with_its_time(pki):
+    crl.update_crl(pki, NOW, add=[25, 26, 27, 28])
+    crl.update_crl(pki, NOW, drop=[25, 26, 99])
+    crl.update_crl(pki, NOW + DAY, drop=[27])
+    first, second = NOW.timestamp(), (NOW + DAY).timestamp()
+    assert crl.parse_lifted((pki / crl.LIFTED_FILE).read_bytes()) == {25: first, 26: first, 27: second}
+
+
 def test_a_revocation_without_the_cas_key_is_completed_later(pki):
     (pki / "ca.key").rename(pki / "away")
     for serial in (26, 27):

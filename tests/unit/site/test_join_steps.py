@@ -177,6 +177,13 @@ async def test_a_join_that_etcd_interrupts_has_used_its_token_and_can_be_repeate
     assert server.steps == ["grant", "list", "save"]
 
 
+async def test_a_member_that_repeats_its_join_with_another_token_is_recorded_as_its_holder(server):
+    server.records.gateways["gw"] = Member(APPLICANT.key, True, NOW)
+    server.add_token()
+    await server.ask(JOIN)
+    assert (server.records.tokens["1"].known_to, server.records.tokens["1"].used_by) == (["gw"], [])
+
+
 async def test_a_renewal_needs_no_token_and_does_not_list_the_gateway_again(server):
     server.records.gateways["gw"] = Member(APPLICANT.key, listed=True)
     await server.ask(RENEWAL)

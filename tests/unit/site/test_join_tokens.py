@@ -84,6 +84,28 @@ def test_a_single_use_token_admits_one_gateway():
         use(records, "gw-b")
 
 
+def test_a_member_that_shows_a_token_holds_it_without_using_it():
+    records = issued(uses=1)
+    assert not records.note_holder(TOKEN.id, "wrong", "gw-a")
+    assert [records.note_holder(TOKEN.id, TOKEN.secret, name) for name in ("gw-a", "gw-a", "gw-b")] == [
+        True,
+        False,
+        True,
+    ]
+    assert use(records, "gw-c").known_to == ["gw-a", "gw-b"]
+
+
+def test_removing_a_host_revokes_the_tokens_that_it_holds_and_reports_the_valid_ones():
+    tokens = {
+        "used": TokenRecord("", NOW + TTL, used_by=["gw-a"]),
+        "shown": TokenRecord("", NOW + TTL, known_to=["gw-a"]),
+        "expired": TokenRecord("", NOW, used_by=["gw-a"]),
+        "of others": TokenRecord("", NOW + TTL, used_by=["gw-b"], known_to=["gw-c"]),
+    }
+    assert Records(tokens).revoke_tokens_of("gw-a", NOW) == ["used", "shown"]
+    assert [each.state(NOW) for each in tokens.values()] == ["revoked", "revoked", "revoked", "valid"]
+
+
 def test_an_unknown_token_is_denied():
     with pytest.raises(Denied, match="is wrong"):
         use(Records())
