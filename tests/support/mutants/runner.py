@@ -226,7 +226,10 @@ class Runner:
         (code,) = (
             each for each in _nested(compile(mutant.source, file, "exec")) if each.co_qualname == mutant.function
         )
-        self._functions[file, code.co_qualname].__code__ = code
+        function = self._functions[file, code.co_qualname]
+        if code.co_freevars != function.__code__.co_freevars:  # as without a type parameter: it needs a new closure
+            return {}
+        function.__code__ = code
         return self._test(child, [self._items[test] for test in tests])
 
     def _import_and_test(self, child: Child, path: str, tests: Sequence[str]) -> dict[str, object]:
