@@ -14,7 +14,7 @@ from orchestrator.daemons import cleanup
 MOCKS = (
     *("Instance", "lock_network", "LinuxKernel", "Netlink", "Nft", "sysctls", "tables_in_use", "diff", "os"),
     *("remove_egress", "ensure_proxies", "OwnedTable", "inventory", "forwarding_at_boot", "structlog"),
-    *("state_files", "list_files", "remove_drop_ins", "GuardTable", "_unrouted"),
+    *("state_files", "list_files", "remove_drop_ins", "GuardTable", "_unrouted", "_end_flows"),
 )
 FIRST_STEPS = "Instance", "lock_network", "kernel.apply", "responder.remove", "kernel.nft.ensure", "remove_egress"
 FORWARDING = "net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"
@@ -24,8 +24,9 @@ FORWARDING = "net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"
 def host(monkeypatch):
     host = MagicMock()
     host.kernel = AsyncMock(sysctls=MagicMock())
-    for name in ("table", "guard", "responder", "remove_egress", "remove_drop_ins"):
+    for name in ("table", "guard", "responder", "remove_egress", "remove_drop_ins", "_end_flows"):
         setattr(host, name, AsyncMock())
+    host._end_flows.return_value = False
     host.kernel.netlink.read.return_value = host.present = SimpleNamespace(rules=(), links=[])
     host.LinuxKernel.return_value, host.OwnedTable.return_value = host.kernel, host.table
     host.GuardTable.return_value, host._unrouted.return_value = host.guard, ("wg0",)
@@ -47,6 +48,13 @@ async def test_no_filter_is_removed_while_an_agent_runs_or_a_tunnel_is_left(host
     assert list(steps) == (order[: order.index(failing) + 1] if failing else order)
 
 
+async def test_flows_are_ended_before_and_after_the_tunnels_go_and_while_the_filters_stand(host):
+    await cleanup._clean(host.config, set(), None)
+    steps = [each for each in host.mock_calls if each[0] in ("_end_flows", "kernel.apply", "kernel.nft.ensure")]
+    end = call._end_flows(host.config)
+    assert steps == [end, call.kernel.apply(["route"]), end, call.kernel.nft.ensure(None)]
+
+
 async def test_only_the_agents_own_routes_and_tables_are_removed(host):
     host.inventory.tables.return_value = ["netdev other", f"netdev {NftTable.DEVICES}"]
     await cleanup._clean(host.config, {9}, host.responder, egress="egress")
@@ -54,6 +62,7 @@ async def test_only_the_agents_own_routes_and_tables_are_removed(host):
     own = [each for each in own if each not in (NftTable.ROUTING, NftTable.REPLIES)]
     host.Instance.assert_called_once_with(host.config.state_dir, cleanup.new_id)
     host.sysctls.assert_called_once_with(host.config)
+    host._unrouted.assert_called_once_with(host.config)
     host.LinuxKernel.assert_called_once_with(host.Netlink(), host.Nft(), host.sysctls())
     host.tables_in_use.assert_called_once_with((), cleanup.GATEWAY_NUMBERS)
     assert kernel.netlink.read.call_args_list == [call(()), call([7, 9, RouteTable.ROUTING_SINK]), call(())]

@@ -110,5 +110,5 @@ def test_an_address_that_the_orchestrator_refuses_is_not_served_later(tmp_path, 
 def test_the_orchestrator_may_read_the_settings_but_not_change_them(tmp_path):
     local = MagicMock(folder=tmp_path, locked=nullcontext)
     local.query.return_value = {"problem": ""}
-    command._apply_settings(local, {"enabled": True})
+    assert [command._apply_settings(local, {"enabled": True}) for _ in range(2)] == [True, False], "new only once"
     assert (tmp_path / "page.yaml").stat().st_mode & 0o777 == 0o644

@@ -15,6 +15,7 @@ from fsm.records import (
     GatewayDrain,
     GatewayObservation,
     Identity,
+    LeaderStatus,
     NetworkGatewaySpec,
     NodeReport,
     PoolRecord,
@@ -34,9 +35,10 @@ from orchestrator.leader.intent import (
     obsolete_config_keys,
 )
 from orchestrator.manifests.loader import Intent
+from orchestrator.manifests.removals import PendingRemoval
 from orchestrator.manifests.skipped import RETAINED_MESSAGE, Skipped
 from orchestrator.store.cache import Job
-from orchestrator.store.schema.keys import IDENTITY_KIND
+from orchestrator.store.schema.keys import IDENTITY_KIND, LEADER_STATUS_KIND
 from tests.unit.leader.intent import GROUP, KINDS, MAIL, WEB, A, B, C, key, leader, put, store
 
 STORED_GROUP = replace(GROUP, slots={"gw-a": 0, "gw-b": 1}, edge_numbers={"edge-1": 0})
@@ -167,6 +169,25 @@ def test_manifests_that_are_loaded_after_a_source_outage_take_effect():
     keeper.clear()
     keeper.submit(manifests(WEB))
     assert keeper.is_loaded
+
+
+@pytest.mark.parametrize("only_ports", [False, True])
+def test_a_recorded_removal_deletes_a_pool_that_this_leader_never_saw_unless_it_names_only_ports(only_ports):
+    keeper = leader(manifests(removals=(PendingRemoval.of_pool(WEB, "by jane", only_ports=only_ports),)))
+    assert keeper.writes(store(WEB)) == (() if only_ports else (mark_deleted(WEB, "by jane"),))
+
+
+@pytest.mark.parametrize(("changed_by", "outdated"), [("orch-1", False), ("orch-2", False), ("orch-1", True)])
+def test_manifests_change_nothing_if_their_source_or_another_leader_has_newer_ones(changed_by, outdated):
+    keeper, cache = IntentReconciler("orch-1"), store(WEB)
+    keeper.submit(manifests(WEB))
+    keeper.submit(manifests())
+    keeper.folder.digest, keeper.outdated = "old", outdated
+    status = LeaderStatus(applied_manifests=("old", "new"), applied_by=changed_by)
+    cache.apply_committed([Write(SpecKey(LEADER_STATUS_KIND, "leader"), status)], 2)
+    assert keeper.writes(cache) == ((mark_deleted(WEB),) if changed_by == "orch-1" and not outdated else ())
+    keeper.clear()
+    assert keeper.folder.recorded_in(status) == status
 
 
 KEPT = Skipped("old/web.yaml", "in a subfolder", frozenset({key(WEB)}))

@@ -79,6 +79,14 @@ def test_a_gateway_loses_its_key_then_its_certificates_then_its_users(server):
     assert (server.revoked, list(server.records.gateways), "gw_unrecorded" in gap) == (["earlier", "key"], ["b"], True)
 
 
+def test_a_gateway_loses_the_token_that_it_joined_with(server):
+    token = tokens.create_token(server.env, HOUR, 0, "")
+    server.records.gateways["gw"], server.records.tokens[token.id].used_by = Member("key"), ["gw"]
+    server.removal().revoke()
+    assert server.records.tokens[token.id].state(NOW) == "revoked"
+    assert f"token {token.id} is revoked, because gw has it" in server.env.report.call_args.args[0]
+
+
 def test_a_gateway_that_did_not_join_by_token_is_cut_off_too(server):
     (server.env.etc / revocation.REGISTRY_DIR).rmdir()
     server.etcd_users, server.locked = ["bgplb-node-gw"], None
@@ -120,6 +128,7 @@ def test_a_cluster_loses_its_key_and_all_tokens_then_its_certificates_then_its_u
     revocation.remove_cluster(server.env)
     assert (server.steps, server.revoked) == (["save", {"o", "n", "old"}, {}, "delete gw", "save"], ["earlier", "key"])
     assert (server.records.cluster, server.records.tokens[token.id].state(NOW)) == (None, "revoked")
+    assert server.certificates.serials == {revocation.cluster_serial("key")}
     revocation.remove_cluster(server.env)
     reports = [each.args[0] for each in server.env.report.mock_calls]
     assert reports == ["the cluster's access is revoked", "no cluster has joined"]
@@ -141,7 +150,7 @@ def test_a_token_has_the_limits_that_it_was_created_with_until_it_is_revoked(ser
     assert token == token.parse(token.text()) and token.secret != other.secret
     saved = server.records.find_token(token.id, token.secret)
     assert (saved.role, saved.uses, saved.name, saved.expires) == (role, uses, "gw", NOW + HOUR)
-    tokens.revoke_token(server.env, token.id)
+    assert [tokens.revoke_token(server.env, token.id) for _ in range(2)] == [True, False]
     assert [each.state(NOW) for each in server.records.tokens.values()] == ["revoked", "valid"]
 
 
