@@ -83,7 +83,7 @@ every: setup ## the tests of 'test', without lint
 
 chaos: setup-system ## the full fault injection suite, with packet counts; needs an idle machine (root; AREA=...: one folder)
 	@$(PYTHON) deploy/setup/setup.py --rivals --traffic --rpm || [ "$$CI" != true ] # some tests run the benchmarks' labs
-	$(PYTEST) -m "chaos and not benchmark" $(IN_AREA)
+	$(PYTEST) -n logical -m "chaos and not benchmark" $(IN_AREA)
 
 fuzz: setup ## fuzz etcd for ten minutes as compromised agents and operators; other pools must be unaffected (root)
 	BGPLB_FUZZ_S=600 $(BIN)/pytest tests/contract/security/test_untrusted_writes.py -s -m "" -k "not untimed"

@@ -180,6 +180,9 @@ def pytest_itemcollected(item: pytest.Item) -> None:
     is_slow = tier_of(item.path) == "e2e" or not markers.isdisjoint(("slow", "many"))
     if is_slow and markers.isdisjoint(("quick", *ON_DEMAND)):
         item.add_marker(pytest.mark.system)
+    if "chaos" in markers and markers.isdisjoint(("alone", "early")) and tier_of(item.path) != "sim":
+        # They wait on real timers, and two cores carry one site at a time. The simulation uses the other workers.
+        item.add_marker(pytest.mark.early("packages"))
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -31,7 +31,7 @@ PERCENT = 20
 CHURN_S = 15.0
 MOVED_WITHIN_S = 120.0
 
-pytestmark = pytest.mark.chaos
+pytestmark = [pytest.mark.chaos, pytest.mark.alone]
 
 
 def pool(number: int) -> Manifest:

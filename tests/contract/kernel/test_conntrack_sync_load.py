@@ -16,7 +16,7 @@ from tests.support.kernel.connections import connection
 from tests.support.kernel.namespaces import inside
 from tests.support.waiting import until
 
-pytestmark = [pytest.mark.root, pytest.mark.chaos]
+pytestmark = [pytest.mark.root, pytest.mark.chaos, pytest.mark.alone]
 ENTRIES = 100_000
 
 

@@ -4,7 +4,7 @@
         kubernetes.apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "mine"}})
         assert kubernetes.get("namespace", "mine")["status"]["phase"] == "Active"
 
-It is started once for the run, on loopback, with real TLS and RBAC. `kubernetes.kubeconfig("jane")` is a client's file
+Each worker starts it once, on loopback, with real TLS and RBAC. `kubernetes.kubeconfig("jane")` is a client's file
 for a user of that name, `kubernetes.account_kubeconfig(NAMESPACE, NAME)` for a ServiceAccount by its token;
 `kubernetes.url` and `kubernetes.ca` are for other clients. Ask for the fixture `controllers` where a test needs what
 the controller-manager does (EndpointSlices, deletion of namespaces, ServiceAccounts in new ones), and for `api` where
@@ -25,7 +25,8 @@ from tests.support.kubernetes.cluster import ControlPlane
 def pytest_itemcollected(item: pytest.Item) -> None:
     """The first test waits for the shared servers to start, which is not its own time."""
     item.add_marker(pytest.mark.timeout(300, func_only=True))
-    item.add_marker(pytest.mark.early("kubernetes"))  # one worker starts them for all
+    if item.get_closest_marker("smoke") or item.get_closest_marker("quick") or not item.get_closest_marker("slow"):
+        item.add_marker(pytest.mark.early("kubernetes"))  # one worker starts them for all of CI's tests
 
 
 def running() -> Iterator[ControlPlane]:

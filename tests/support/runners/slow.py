@@ -31,6 +31,7 @@ from tests.support.sites.built import RUN_VARIABLE
 PYTEST = (sys.executable, "-m", "pytest")
 PLUGINS = ("-p", "tests.support.runners.evidence", "-p", "tests.support.runners.progress")
 TARGETS = {"system": "system", "chaos": "chaos and not benchmark"}
+WORKERS = {"system": ("-n", "auto"), "chaos": ("-n", "logical")}
 RECORD = Path(os.environ.get("XDG_CACHE_HOME") or "~/.cache").expanduser() / "bgplb/slow-tests.jsonl"
 RECORD_EVERY_S = 2
 RUN = uuid.uuid4().hex
@@ -94,12 +95,6 @@ def find_jobs(folders: list[str], target: str) -> Counter[Job]:
     return Counter(Job(test.partition("::")[0], target) for test in tests)
 
 
-def pytest_options(job: Job) -> list[str]:
-    """Chaos tests need an idle machine, except for those on virtual time, which each take one processor."""
-    workers = ["-n", "auto"] if job.target == "system" else ["-n", "logical"] if area_of(job.file) == "sim" else []
-    return ["-m", TARGETS[job.target], *workers]
-
-
 class Record:
     """The runs of some jobs, oldest first, and what follows from them."""
 
@@ -147,7 +142,8 @@ class Batch:
         jobs = list(self._unrecorded)
         with tempfile.NamedTemporaryFile() as temporary:
             progress = Path(temporary.name)
-            options = [*PLUGINS, *pytest_options(jobs[0]), f"--progress={progress}", *(job.file for job in jobs)]
+            selection = ["-m", TARGETS[jobs[0].target], *(job.file for job in jobs)]
+            options = [*PLUGINS, *WORKERS[jobs[0].target], f"--progress={progress}", *selection]
             environment = os.environ | {"CI": "true", RUN_VARIABLE: RUN}
             process = subprocess.Popen([*PYTEST, *options], env=environment, start_new_session=True)
             try:
@@ -197,14 +193,11 @@ def read_progress(file: Path) -> dict[str, list[Progress]]:
 
 
 def next_batch(waiting: list[Run], left_s: float) -> list[Job]:
-    """The stalest file whose last run fits into the time that is left, and as many of its area as fit with it."""
+    """The stalest file whose last run fits into the time that is left, and as many of its target as fit with it."""
     batch: list[Job] = []
     for last in waiting:
-        first = batch[0] if batch else last.job
-        if (area_of(first.file), first.target) == (
-            area_of(last.job.file),
-            last.job.target,
-        ) and last.duration_s < left_s:
+        has_same_target = not batch or batch[0].target == last.job.target
+        if has_same_target and last.duration_s < left_s:
             batch.append(last.job)
             left_s -= last.duration_s
     return batch

@@ -44,6 +44,7 @@ def run(tmp_path, monkeypatch, record):
     monkeypatch.setenv("PYTEST_DISABLE_PLUGIN_AUTOLOAD", "1")
     monkeypatch.setenv("PYTHONDONTWRITEBYTECODE", "1")
     monkeypatch.setattr(slow, "areas", lambda: ["contract/store", "migrations"])
+    monkeypatch.setitem(slow.WORKERS, "chaos", ())
     commit("tests/support/runners/evidence.py", "")
     commit(PROGRESS, (REPOSITORY / PROGRESS).read_text())
     commit_test("etcd", "pass")

@@ -265,6 +265,18 @@ def test_parallel_run_schedules_exclusive_tests_last_and_serially(suite: Path) -
 
 
 @pytest.mark.many
+def test_parallel_run_takes_chaos_tests_in_turn_and_the_simulation_beside_them(suite: Path) -> None:
+    for file in ("e2e/test_one.py", "e2e/test_two.py", "contract/test_three.py", "sim/test_four.py"):
+        path = suite / "tests" / file
+        path.parent.mkdir(exist_ok=True)
+        path.write_text(STAMPED.format(name=path.parent.name, seconds=0.3) + "pytestmark = pytest.mark.chaos\n")
+    assert "16 passed" in start(suite, "-n2", "-m", "chaos").communicate(timeout=60)[0]
+    stamps = [line.split() for line in (suite / "stamps").read_text().splitlines()]
+    (worker,) = {worker for tier, worker, *_ in stamps if tier != "sim"}
+    assert {each for tier, each, *_ in stamps if tier == "sim"} - {worker}
+
+
+@pytest.mark.many
 def test_parallel_run_starts_early_tests_first_and_keeps_those_of_a_name_together(suite: Path) -> None:
     (suite / "tests/unit").mkdir()
     for name in ("a", "b", "early_c", "early_d"):
