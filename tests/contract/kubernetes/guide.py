@@ -27,12 +27,15 @@ class GuideRunner:
         for program in ("kubectl", "helm"):
             (folder / program).symlink_to(pinned(program))
         (folder / "bgplb").symlink_to(Path(sys.executable).parent / "bgplb")
-        (folder / ".kube").mkdir()
-        (folder / ".kube" / "config").symlink_to(cluster.kubeconfig())
+        self._kubeconfig = str(cluster.kubeconfig())
 
     def type(self, commands: str) -> str:
         """Run the commands and return their output. Each must succeed."""
-        place = {"PATH": f"{self.folder}:{os.environ['PATH']}", "HOME": str(self.folder)}
+        place = {
+            "PATH": f"{self.folder}:{os.environ['PATH']}",
+            "HOME": str(self.folder),
+            "KUBECONFIG": self._kubeconfig,
+        }
         done = subprocess.run(
             ["sh", "-eu", "-c", commands], env={**os.environ, **place}, cwd=self.folder,
             capture_output=True, text=True, timeout=180, check=False,
