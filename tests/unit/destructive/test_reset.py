@@ -108,6 +108,15 @@ def test_another_host_keeps_a_site_folder_and_an_etcd_that_setup_did_not_install
     assert all(report.endswith(end) for report, end in zip(host.reports, ends, strict=True))
 
 
+@pytest.mark.parametrize("is_gateway", [False, True])
+def test_the_question_names_a_gateways_connections_and_the_copies_of_the_backup(host, is_gateway):
+    set_up(host, "node-agent.yaml" if is_gateway else "edge-agent.yaml")
+    write(host.root / "var/lib/bgplb" / reset.SHELF / "server.backup")
+    run(host)
+    assert host.events[0].endswith("deletes its keys, and its copies of the server's backup")
+    assert ("bgplb gateway drain a --connections wait" in host.events[0]) == is_gateway
+
+
 @pytest.mark.parametrize("has_folder", [False, True])
 def test_a_server_whose_setup_was_interrupted_is_reset_without_touching_etcd(host, has_folder):
     write(host.etc / SITE_FILE, SITE_TEXT)

@@ -115,11 +115,12 @@ def test_a_removal_that_could_cost_the_quorum_or_split_the_site_changes_nothing(
     assert not changes(host)
 
 
-def test_a_removed_server_cannot_use_its_token_again(site):
+def test_a_removed_server_cannot_use_its_token_again(host, site):
     expires = datetime.max.replace(tzinfo=UTC)
     site.tokens = {name: TokenRecord("server:digest", expires, uses=2, used_by=[name]) for name in "bc"}
     remove(site, "c")
     assert {name: token.revoked for name, token in site.tokens.items()} == {"b": False, "c": True}
+    assert any(each.startswith("token c is revoked, because c has it") for each in host.reports)
 
 
 def test_a_server_that_is_down_can_go_while_another_is_down_too(site):

@@ -14,6 +14,7 @@ from orchestrator.expose import progress, removal
 from orchestrator.expose.removal import RemovalRequest, by_name
 from orchestrator.manifests.exposures import Ports
 from orchestrator.manifests.loader import Intent
+from orchestrator.manifests.removals import PendingRemoval
 from orchestrator.manifests.skipped import Skipped
 
 OWN, EXTRA, FOLDER = "203.0.113.1", "203.0.113.11", Path("manifests")
@@ -105,6 +106,19 @@ def test_expose_remove_refuses_a_pool_kept_by_a_skipped_file_or_undeclared_and_n
         assert (raised.value.code, manifests.delete_all.called) == (ExitCode.REFUSED, False)
 
 
+def test_each_removal_is_recorded_with_its_cause_and_a_repeated_one_is_not_recorded_again():
+    of_pool = PendingRemoval.of_pool
+    earlier = of_pool(DIRECT, "earlier"), of_pool(UDP, "earlier"), of_pool(SHOP, "", only_ports=True)
+    manifests = folder(UDP, removals=earlier)
+    manifests.file_of = lambda name: FOLDER / f"{name}.yaml"
+    removal._delete(Mock(), manifests, [DIRECT, UDP, SHOP], {}, [IPV6])
+    assert manifests.delete_all.call_args.args[2] == [
+        of_pool(UDP, "manifest removed (was in game.yaml)"),
+        of_pool(SHOP, "removed by 'bgplb expose remove'"),
+        of_pool(IPV6, "", only_ports=True),
+    ]
+
+
 def status(*pools, age_ms=0, agent=None, **fields):
     def described(pool):
         rules = {name: [asdict(each) for each in getattr(pool, name)] for name in ("port_mappings", "forwards")}
@@ -174,6 +188,13 @@ def test_expose_skips_only_a_server_that_is_gone(state, agent, dead, is_skipped)
     shown = status(agent={"agent": agent, "refuses": "emptied"}, edges=edges, **servers)
     assert timeout_reason(shown) == (None if is_skipped else UNCONFIRMED)
     assert progress._left_out(shown, edges, SHOP) == ({"edge-1"} if is_skipped else set())
+
+
+def test_recorded_removals_are_forgotten_only_by_the_status_that_confirms_the_removal(monkeypatch):
+    monkeypatch.setattr(removal, "read_folder", {FOLDER: Intent()}.get)
+    monkeypatch.setattr(removal.closing, "forget_complete", forget := Mock())
+    assert timeout_reason(status(age_ms=5001), status()) is None
+    forget.assert_called_once_with(FOLDER, Intent(), status())
 
 
 def test_a_port_of_a_shared_pool_is_closed_only_once_the_edge_has_the_new_mappings():

@@ -2,6 +2,7 @@
 
 import asyncio
 from contextlib import nullcontext
+from dataclasses import replace
 from unittest.mock import AsyncMock, Mock, call
 
 import pytest
@@ -127,6 +128,51 @@ def test_new_keys_reach_the_files_and_etcd_and_no_plain_restore_continues_with_t
     (host.env.etc / install.RECORD_FILE).touch()
     with pytest.raises(BgplbError, match="--force"):
         run(host)
+
+
+@pytest.mark.parametrize(
+    ("step", "given", "expected"),
+    [
+        ("", {}, ["of the gateways"]),
+        ("files", {}, ["of the gateways"]),
+        ("", {"public": "same"}, ["of the gateways"]),
+        ("", {"public": "another"}, ()),
+        ("", {"hearing": None}, ()),
+        ("", {"lists": ["given"]}, ["given"]),
+        ("", {"lists": ["given"], "reset": Mock()}, ["given"]),
+        ("", {"reset": Mock()}, ["of the former site"]),
+        ("", {"new_keys": True}, None),
+        ("services", {}, None),
+    ],
+)
+def test_later_revocations_come_from_the_given_lists_or_the_former_site_or_the_gateways(
+    host, tmp_path, monkeypatch, step, given, expected
+):
+    if step:
+        save_progress_at(tmp_path, step)
+    saved, hearing = server_of(tmp_path, BACKUP.site()), restore.Hearing("nonce", open_firewall=False)
+    arguments = {"reset": None, "hearing": hearing} | given
+    public = arguments.pop("public", None)
+    host.new_location.return_value = public and Mock(public=saved.endpoint if public == "same" else public)
+    monkeypatch.setattr(restore.gathering, "fetch_lists", fetch := Mock(return_value=["of the gateways"]))
+    monkeypatch.setattr(restore, "own_lists", own := Mock(return_value=["of the former site"]))
+    monkeypatch.setattr(restore, "with_revocations", revoke := Mock(return_value=BACKUP))
+    restore.restore_server(host.env, BACKUP, "same", ServerOptions(open_firewall=True), "generation", **arguments)
+    assert revoke.mock_calls == [call(BACKUP, expected)] * (expected is not None)
+    heard = call(host.env, BACKUP, saved.port, replace(hearing, open_firewall=True))
+    assert fetch.mock_calls == [heard] * (expected == fetch.return_value)
+    assert own.mock_calls == [call(host.env, BACKUP)] * (expected == own.return_value)
+
+
+@pytest.mark.parametrize("step", ["files", "done"])
+def test_an_unfinished_restore_removes_the_revoked_hosts_and_sets_up_the_remaining_site(host, monkeypatch, step):
+    save_progress_at(host.env.etc, step)
+    host.new_location.return_value = None
+    monkeypatch.setattr(restore, "remove_pending", remove := Mock(return_value=True))
+    run(host)
+    assert remove.mock_calls == [call(host.env)] * (step != "done")
+    host.require_server.assert_called_once_with(host.env)
+    assert host.set_up.call_args.args[1] is host.require_server.return_value
 
 
 def test_a_plain_restore_keeps_the_tunnel_key(host, monkeypatch):
