@@ -82,7 +82,7 @@ def _rivals(objects, ref, address):
 
 
 def _names_claim(text, owners):
-    return any(f"bgplb claim release {claim_name(owner)} " in str(text) for owner in owners)
+    return any(f"'bgplb claim release {claim_name(owner)}'" in str(text) for owner in owners)
 
 
 def _is_blocked(model, objects, pool):
