@@ -34,7 +34,7 @@ def test_a_backup_is_offered_for_saving_only_if_it_could_be_restored(host, site,
     host.patch(archive, "pack", lambda backup: backup is BACKUP and data)
     restore.Progress("digest", "services" if fault == "restoring" else "done").save(host.etc)
     codes = {"unreadable": ExitCode.CHECK_FAILED, "restoring": ExitCode.REFUSED}
-    refusal = refused(codes[fault], "not written|interrupted") if fault else nullcontext()
+    refusal = refused(codes[fault], "^f was not written|interrupted") if fault else nullcontext()
     with refusal, create.backup_of(host.env, "f") as offered:
         assert (offered, host.reports) == (("a", data), ["warning: a file is skipped"])
         host.record("save")

@@ -117,3 +117,15 @@ def test_unrecorded_certificates_are_a_gap_until_they_expire_and_restart_nothing
     ends = [utc_now(host.env) + timedelta(each) for each in days]
     gaps = lock_out(host.env, host.etc / SITE_FILE, None, Certificates(unlisted_until=ends)).gaps
     assert [f"until {ends[-1]:%Y-%m-%d}" in gap for gap in gaps] == [True] * (1 in days) and host.events == []
+
+
+@pytest.mark.parametrize("certificates", [Certificates({"user"}), Certificates(serials={serial_of("user")})])
+def test_a_user_alone_or_a_serial_number_alone_reaches_the_crl(host, site, revoke, certificates):
+    site.list_servers()
+    pki, now = host.etc / PKI, utc_now(host.env)
+    host.patch(lockout, "update_crl", host.step("crl", pki, now, add={serial_of("user")}, result="list"))
+    host.patch(lockout, "_update_member", host.async_step("restart", host.env, pki, site, "list", result=""))
+    host.patch(lockout, "_check_members", lambda *_: None)
+    host.events.clear()
+    assert lock_out(host.env, host.etc / SITE_FILE, site, certificates) == Outcome()
+    assert host.events == [*CRL, *RESTART]

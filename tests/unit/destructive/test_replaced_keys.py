@@ -9,9 +9,10 @@ from cryptography import x509
 from dataplane.wireguard.keys import public_key_bytes
 from fsm.records import Identity
 from orchestrator.site.backup.archive import Entry, pack, unpack
-from orchestrator.site.backup.new_keys import with_new_keys
+from orchestrator.site.backup.new_keys import with_new_keys, without_peers
 from orchestrator.site.join.access import KEYS
 from orchestrator.site.join.records import Member, Records
+from orchestrator.store.schema.keys import IDENTITY_KIND
 from orchestrator.store.schema.records import decode, encode
 from tests.support.backup_samples import CURRENT
 
@@ -66,3 +67,13 @@ def test_an_agents_keys_are_replaced_in_its_identity_and_in_the_tunnels_and_nowh
     new = decode(keys[identity], Identity)
     assert public_key_bytes(new.public_key) and new == Identity("node", "gw", new.public_key, "10.0.0.2")
     assert keys[tunnels] == encode([new.public_key, ""]) and others.items() <= keys.items()
+
+
+def test_only_the_named_gateways_lose_their_tunnel_keys():
+    agents = ("edge", "gw-a"), ("node", "gw-b"), ("node", "gw-a")
+    keys = {
+        KEYS.spec(IDENTITY_KIND, f"{role}.{name}"): encode(Identity(role=role, name=name, public_key="known"))
+        for role, name in agents
+    }
+    kept = [decode(each, Identity).public_key == "known" for each in without_peers(keys, ["gw-a"]).values()]
+    assert kept == [True, True, False]
