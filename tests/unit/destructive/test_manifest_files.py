@@ -7,6 +7,7 @@ import pytest
 from orchestrator.client.errors import ExitCode
 from orchestrator.expose.folder import Folder
 from orchestrator.manifests.manifests import EIPPool
+from orchestrator.manifests.removals import PendingRemoval
 from tests.unit.destructive.host import fail, refused, write
 from tests.unit.destructive.manifests import GROUP, exposure
 
@@ -20,11 +21,11 @@ def path(host):
     return host.etc
 
 
-def delete(path, *names, **edited):
+def delete(path, *names, recorded=(), **edited):
     folder = Folder(path)
     pools = {pool.name: pool for pool in folder.intent.pools}
     models = {name: EIPPool.model_validate(document) for name, document in edited.items()}
-    folder.delete_all([pools[name] for name in names], models, recorded=())
+    folder.delete_all([pools[name] for name in names], models, recorded)
 
 
 def content(path):
@@ -36,6 +37,23 @@ def test_only_the_chosen_manifests_change(host, path):
     delete(path, "web", mail=exposure("mail", "10.79.0.2", 25))
     assert host.events == ["delete /etc/bgplb/web.yaml", "write mail.yaml"]
     assert "port: 25" in content(path)["mail.yaml"] and (path / "mail.yaml").stat().st_mode & 0o777 == 0o644
+
+
+def test_several_files_are_written_aside_before_the_first_change_and_flushed_after_the_last(host, path):
+    removal = PendingRemoval("EIPPool/web", "by jane")
+    delete(path, "web", recorded=[removal], mail=exposure("mail", "10.79.0.2", 25))
+    assert [each.split()[0] for each in host.events] == ["write", "write", "rename", "rename", "delete"]
+    assert host.flushed[path.stat().st_ino] == len(host.events)
+    assert Folder(path).intent.removals == (removal,)
+    assert "port: 25" in content(path)["mail.yaml"] and (path / "mail.yaml").stat().st_mode & 0o777 == 0o644
+
+
+def test_a_change_of_several_files_that_fails_leaves_no_trace(host, path):
+    before = content(path)
+    host.before("rename /etc/bgplb/.mail.yaml", fail)
+    with pytest.raises(OSError, match="No space"):
+        delete(path, web=exposure("web", "10.79.0.1", 81), mail=exposure("mail", "10.79.0.2", 25))
+    assert content(path) == before
 
 
 def test_a_deletion_that_fails_brings_the_earlier_ones_back(host, path):

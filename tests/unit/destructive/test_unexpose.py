@@ -77,6 +77,7 @@ def test_a_pool_keeps_its_other_ports(host, put):
     done = close(host, 25)
     assert (done.names, done.edited, ports(done.deleted)) == (set(), {"mail"}, {"mail": [25]})
     assert ports(done.remaining) == ports(declared(host)) == {"mail": [587], "web": [80]}
+    assert ports(each.pool for each in Folder(host.etc).intent.removals) == {"mail": [25]}
 
 
 def test_a_pool_keeps_its_outbound_sources_without_its_last_port(host, put):
@@ -111,6 +112,7 @@ def test_a_pool_is_deleted_only_with_its_last_source(host, put):
     for source, deleted, notes in (("192.168.2.1/32", [], 0), (LAN, [], 1), (NAS, ["out"], 2)):
         done = removal.remove_source(host.env, host.etc, "group", source)
         assert (done.path, done.remaining, done.request, done.edges) == (host.etc, [], None, ["a"])
+        assert (done.was_listed and done.was_listed.name) == ("out" if notes else None)
         assert [each.name for each in done.deleted] == [*done.names] == deleted and len(host.only("note")) == notes
         assert source not in [each.source for pool in declared(host) for each in pool.outbound_sources]
     assert host.reports[0] == f"{host.etc}/out.yaml: updated" and ports(declared(host)) == {"web": [80]}

@@ -20,6 +20,7 @@ from fsm.pool.placement import (
 from fsm.records import EdgeGatewaySpec, EdgePoolReport, NodePool, PoolRecord, PoolSpec
 from fsm.records.forwarding import Forward
 from fsm.records.lans import Home, Lan
+from fsm.records.machine import Finishing
 from fsm.types import Health, NotReady
 
 IN_BOTH, IN_CABIN = "192.168.1.20", "192.168.2.20"
@@ -164,6 +165,12 @@ def test_an_excluded_gateway_forwards_only_while_it_hands_over_within_the_lan(sp
     assert (restrict_desired({}, placement), placement.home) == ({}, home)
 
 
+def test_an_excluded_former_owner_keeps_its_forwards():
+    spec = pool(gateways=("a",))
+    desired = {(NODE, "b"): NodePool(spec.addresses, False, 7, forwards=spec.forwards)}
+    assert restrict_desired(desired, placement_of(spec, SITE, Home("house"), "a"), former=["b"]) == desired
+
+
 def test_an_outgoing_gateway_is_visible_but_not_ready():
     views = {name: GatewayView(name, Health.HEALTHY, True) for name in ALL}
     assert ANYWHERE.narrow(views) == views
@@ -178,6 +185,7 @@ def test_an_outgoing_gateway_is_visible_but_not_ready():
         (None, EdgePoolReport(1, "d"), "d"),
         (on("a", target="b", previous="c"), EdgePoolReport(1, "d", removed=True), "ab"),
         (on("a", previous="c"), EdgePoolReport(1, "a", lingering=True), "ac"),
+        (on("a", previous="c", finishing=(Finishing("c", 1, 60),)), EdgePoolReport(1, "a", lingering=True), "a"),
         (on("a", state="PeerUpdated", previous="c"), EdgePoolReport(1, "a"), "ac"),
     ],
 )
