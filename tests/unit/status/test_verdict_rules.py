@@ -374,6 +374,11 @@ BOTH = [pool(condition("SingleGateway", "only one"), "ServiceAbsent", name=name)
         (site(pool(client_address_needs="gw-b")), ["bgplb pool move web --to gw-b"]),
         (site(pool(service_lost_on=["gw-b"])), ["bgplb pool accept web"]),
         (site(machine=ON_GATEWAY), ["does not know the standby"]),
+        (site(pool(outside={"edge-1": "unproven"})), ["web: not proven from outside"]),
+        (
+            site(pool(former_owners=[{"gateway": "gw-b", "connections": 2, "until": "2031-01-01T00:00:00Z"}])),
+            ["gw-b still answers 2 open connections of web"],
+        ),
     ],
 )
 def test_each_kind_of_informational_note_leaves_the_status_verdict_ok(status, notes):
