@@ -27,7 +27,8 @@ class GuideRunner:
         for program in ("kubectl", "helm"):
             (folder / program).symlink_to(pinned(program))
         (folder / "bgplb").symlink_to(Path(sys.executable).parent / "bgplb")
-        self._kubeconfig = str(cluster.kubeconfig())
+        (folder / ".kube").mkdir()
+        (folder / ".kube" / "config").symlink_to(cluster.kubeconfig())
 
     def type(self, commands: str) -> str:
         """Run the commands and return their output. Each must succeed."""
