@@ -35,7 +35,7 @@ class GuideRunner:
         place = {
             "PATH": f"{self.folder}:{os.environ['PATH']}",
             "HOME": str(self.folder),
-            "KUBECONFIG": self._kubeconfig,
+            "KUBECONFIG": str(self.folder / ".kube" / "config"),
         }
         done = subprocess.run(
             ["sh", "-eu", "-c", commands], env={**os.environ, **place}, cwd=self.folder,

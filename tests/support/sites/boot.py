@@ -77,7 +77,8 @@ def mount_overlay(system: str, root: Path) -> None:
     """Mount `system` at `root` as an overlay, with its changes stored under the mount point."""
     for name in ("changed", "aside"):
         (root / name).mkdir(exist_ok=True)
-    mount("root", root, "overlay", 0, f"lowerdir={system},upperdir={root}/changed,workdir={root}/aside")
+    layers = f"lowerdir={system},upperdir={root}/changed,workdir={root}/aside"
+    mount("root", root, "overlay", 0, f"{layers},redirect_dir=on")  # without it, a folder of `system` cannot be renamed
     (root / "old").mkdir()
 
 
