@@ -33,7 +33,8 @@ BURST_CREDIT, BURST_COST_S = 10, 1.0
 USUAL_STALLS, STALL_MEMORY_S, STALL_MARGIN = 3, 600.0, 1.25
 """A gateway that has come back from this many verdicts lately must be silent for longer than it was then."""
 RETURN_AFTER_INTERVALS = 1.5
-"""A gateway that is heard after this long has returned. One that talks but does not forward sends BFD more often."""
+"""A gateway that is heard after this long has returned. It cannot return again before it has answered a probe: one
+that sends but receives nothing is heard at such intervals for ever."""
 
 _MAX_TICK_S, _MIN_TICK_S, _TICKS_PER_INTERVAL = 0.01, 0.003, 15
 _MAX_REMEMBERED = 512
@@ -89,7 +90,7 @@ class Hearing:
         self.tick_s = tick_s(probe_interval_s) or probe_interval_s
         self.heard_s = -inf
         """Nothing has arrived later, up to the last `count`."""
-        self._returned_s = -inf
+        self._returned_s = self._answered_s = -inf
         self.timeout_s, self.shortest_s = FIRST_REPLY_S, 0.0
         """An answer takes between these times."""
         self.is_busy = False
@@ -144,6 +145,7 @@ class Hearing:
         self._in_flight = {later: at_s for later, at_s in self._in_flight.items() if later > number}
         self._answered.append((sent_s, now - self.shortest_s))
         self._round_trips.append(now - sent_s)
+        self._answered_s = now
         self._estimate_timeout()
         self._hear(now)
 
@@ -166,7 +168,8 @@ class Hearing:
         """Any packet passes for the answer to all that was sent a round trip before."""
         if self.silence is not None and (length_s := now - self.silence.since_s) < 3 * self._interval_s:
             self._stalls.append((now, length_s))
-        if self.is_in_burst(now) and now - self.heard_s >= RETURN_AFTER_INTERVALS * self._interval_s:
+        was_away = self.is_in_burst(now) and now - self.heard_s >= RETURN_AFTER_INTERVALS * self._interval_s
+        if was_away and self._answered_s >= self._returned_s:
             self._returned_s = now
         self.heard_s, self.silence, self._burst_s = now, None, None
         recent = [each for each in self._unanswered if each.earliest_s + self.shortest_s > now + 1e-9]

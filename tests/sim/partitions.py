@@ -12,6 +12,7 @@ P3  The leader does not take an edge from a gateway that it reaches to one that 
 P4  A split, or an edge that cannot reach its gateway, is reported, and status is not OK.
 P5  A blip does not move a default pool, and routes come to rest while the links do not change.
 P6  While there is a leader, no edge fails a default pool over by itself.
+P7  An edge makes a detour only around an owner that it does not reach. For the other rules a detour is no move.
 """
 
 from dataclasses import replace
@@ -68,14 +69,22 @@ class PartitionTrial(Trial):
     # ---- current state -------------------------------------------------------------------------------------------
 
     def _routes(self):
-        """The gateway in each edge's kernel route, by (pool, edge)."""
+        """The gateway in each edge's kernel route, by (pool, edge). In a detour it is the owner."""
         found, pools = {}, {spec.addresses[0]: name for name, spec in self.world.pools.items()}
         for name, edge in self.world.edges.items():
             gateways = {f"bgplb-g{tunnel.slot}": tunnel.name for tunnel in edge.agent.state.base.tunnels}
             for route in edge.kernel.state.routes:
                 if route.table == TABLE_MAIN and route.prefix in pools:
                     found[pools[route.prefix], name] = gateways[route.device]
-        return found
+        return found | self._detoured_owners()
+
+    def _detoured_owners(self):
+        return {
+            (pool, name): edge.agent.state.fence.pools[pool].command.owner
+            for name, edge in self.world.edges.items()
+            for pool, detour in edge.agent.state.detours.items()
+            if detour.via
+        }
 
     def _reached(self):
         """The gateways that each edge reaches."""
@@ -186,6 +195,7 @@ class PartitionTrial(Trial):
                 quiet_s = world.loop.now
         world.on_route = None
         if quiet_s < end_s:
+            self._check_detours(reached)
             self._check_status(routes, reached)
         else:
             world.checker.report(wrong or [f"P5: the routes still change: {routes}"])
@@ -201,6 +211,11 @@ class PartitionTrial(Trial):
                 yield f"P2: {pool} of {record.owner} is routed {used}, although all reach {sorted(common)}"
         elif pool == PER_EDGE and any(used[edge] not in live[edge] for edge in live):
             yield f"P2: {pool} is routed {used}, but the edges reach {live}"
+
+    def _check_detours(self, reached):
+        for (pool, edge), owner in self._detoured_owners().items():
+            if owner in reached[edge]:
+                self.world.report_violation(f"P7: {edge} keeps {pool} away from {owner}, which it reaches")
 
     def _check_status(self, routes, reached):
         world = self.world

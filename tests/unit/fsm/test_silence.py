@@ -171,3 +171,13 @@ def test_only_the_end_of_a_long_silence_gives_the_probes_time_to_recover(stall_s
     line.run(stall_s + 0.1)
     until_s = line.hearings[OWNER].recovers_until_s
     assert (line.now + WAN_S / 2 < until_s < line.now + 2 * WAN_S) if has_returned else until_s == -inf
+
+
+def test_a_gateway_that_sends_but_never_answers_gets_that_time_only_once():
+    line = Line((0.04, 0.04))
+    line.fate = lambda tunnel, now: None if tunnel == OWNER else now
+    line.every(1.0, lambda: line.arrive(OWNER))
+    line.run(1.1)
+    until_s = line.hearings[OWNER].recovers_until_s
+    line.run(5)
+    assert line.hearings[OWNER].recovers_until_s == until_s > -inf
