@@ -58,6 +58,7 @@ class NetworkdSite(HomeSite):
         host.write("/etc/systemd/network/eth0.network", network)
         host.type("systemctl disable NetworkManager bird; firewall-offline-cmd --new-ipset=bans --type=hash:ip")
         if host.name == SERVER:
+            host.use_fixed_etcd()
             host.type("firewall-offline-cmd --zone=external --add-interface=eth0")
             host.type("firewall-offline-cmd --zone=internal --add-source=10.0.0.0/8")  # includes the tunnels
         host.type("systemctl unmask dbus.socket; systemctl start dbus firewalld systemd-networkd")
