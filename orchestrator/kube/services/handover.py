@@ -52,6 +52,12 @@ class _PoolState:
     contest_ends_s: float | None = None
     timers: HoldDown[str] = field(default_factory=HoldDown)
 
+    def set_free(self, free: dict[int, int]) -> None:
+        """Admit the Services anew if others have taken addresses that they were to get."""
+        if any(count < min(self.free.get(version, count), len(self.admitted)) for version, count in free.items()):
+            self.admitted = set()
+        self.free = free
+
 
 @dataclass(eq=False)
 class Handover:
@@ -84,8 +90,9 @@ class Handover:
         before = state.claimed, state.wanted, state.returning, state.known, state.free, state.admitted
         back = {x: owner for x, owners in claimed.items() if (owner := self._returned_owner(pool, x, owners))}
         pending = [each for each in members if retention.lacks_family(each) or each.key in self.claims.intruders]
-        state.claimed, state.wanted, state.free = claimed, set(back), self._free(pool, claimed)
+        state.claimed, state.wanted = claimed, set(back)
         state.admitted = state.admitted & {each.key for each in pending if not each.addresses}
+        state.set_free(self._free(pool, claimed))
         if (keys := {each.key for each in pending}) - state.pending:
             state.last_arrival_s = now_s
         state.pending, is_quiet = keys, now_s - state.last_arrival_s >= QUIET_S

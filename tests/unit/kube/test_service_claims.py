@@ -74,6 +74,16 @@ async def test_an_address_returns_once_its_owner_requests_it_and_newcomers_are_p
     assert (leader.book.vanished, leader.book.get(SHOP).uid) == ({}, "new")
 
 
+async def test_a_newcomer_is_parked_again_if_another_takes_the_last_free_address():
+    leader = Leader(replace(POOL, addresses=(f"{OLD}/31",)))
+    first = edited(service("first"), metallb_pool=None)
+    await leader.lists(shop(pin=OLD), first)
+    assert leader.annotation("first", METALLB_ANNOTATION) == "web"
+    offer = await leader.lists(shop(pin=OLD), service("first"), service("quicker", "192.0.2.1"), now_s=QUIET_S)
+    assert not offer.returning
+    assert leader.annotation("first", METALLB_ANNOTATION) == "web.claimed"
+
+
 async def test_no_address_returns_while_services_are_still_arriving():
     leader, both = Leader(), (shop(pin=OLD), service("mail", pin=NEW))
     assert not (await leader.lists(both[0])).returning
