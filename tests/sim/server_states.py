@@ -79,7 +79,7 @@ class ServerSite(Installation):
         self.orchestrators = {name: ServerOrchestrator(self, edge) for name, edge in self.edges.items()}
         self.addresses = {edge.endpoint: edge.name for edge in self.every_edge}
         self.all = set(self.edges)
-        self.zone, self.dns_changes, self.messages = set(), 0, []
+        self.zone, self.dns_changes, self.messages, self.failed_sends = set(), 0, [], 0
         self.faults, self.closed, self.isolated, self.listeners = {}, set(), set(), {}
         self.boots = dict.fromkeys(self.edges, 0)
         self.change({"web": WEB})
@@ -144,6 +144,12 @@ class ServerSite(Installation):
             if self.is_only_voter(name):
                 self.etcd.up = on
 
+    def isolate(self, servers):
+        self.isolated = servers
+        for name, edge in self.edges.items():
+            edge.line.cut = name in servers
+        self.cut_tunnels(servers)
+
     def cut_tunnels(self, servers):
         self.wires.cut = {pair for a in servers for b in self.gateways for pair in ((a, b), (b, a))}
         self.wires.changed()
@@ -203,6 +209,7 @@ async def deliver(jobs, _timeout_s):
     host = current_host()
     for job in jobs:
         error = "timed out" if job.action == "send" and host.name in host.world.isolated else ""
+        host.world.failed_sends += bool(error)
         if job.action == "send" and not error:
             host.world.messages.append(job.message)
         yield Result(job.receiver, error, recipient=job.recipient, recipients=1)
@@ -301,14 +308,17 @@ def first_server_dies_with_the_gateways(site):
 
 
 def a_follower_is_cut_off(site):
-    """What it has concluded in isolation reaches nobody."""
+    """What it has concluded in isolation reaches nobody, unless it retries in the moment before etcd answers."""
     victim = max(site.all - {site.leader.name})
     if site.is_only_voter(victim):
         return
-    for site.isolated in ({victim}, set()):
-        site.edges[victim].line.cut = bool(site.isolated)
-        site.cut_tunnels(site.isolated)
-        site.run(50)
+    site.failed_sends = 0
+    site.isolate({victim})
+    site.run(50)
+    if failed_sends := site.failed_sends:
+        site.until(lambda: site.failed_sends > failed_sends, 90)
+    site.isolate(set())
+    site.run(50)
     assert site.verdicts() == ["DEGRADED", "OK"]
 
 
