@@ -18,9 +18,9 @@ RUN_VARIABLE = "BGPLB_TEST_RUN"
 _THIS_PROCESS = uuid.uuid4().hex
 
 
-def build(repository: Path, *options: str) -> list[Path]:
+def build(repository: Path, *options: str, python: str = sys.executable) -> list[Path]:
     """All packages, as `make packages` builds them in a clone."""
-    command = [sys.executable, str(repository / "deploy/debian/build.py"), *options]
+    command = [python, str(repository / "deploy/debian/build.py"), *options]
     with outside_time_limit():
         done = subprocess.run(command, timeout=BUILD_TIMEOUT_S, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr

@@ -8,6 +8,7 @@ import sys
 from base64 import b64decode
 from pathlib import Path
 
+from tests.support.pinned import BUILD_TIMEOUT_S, outside_time_limit
 from tests.support.releases import RELEASES, REPOSITORY, unpack
 from tests.support.sites.built import build, debian
 from tests.support.sites.home_site import SERVER
@@ -27,8 +28,18 @@ def released_packages(release, parent):
         unpack(release, folder)
         for command in (["init"], ["fetch", str(REPOSITORY)], ["reset", commit]):
             subprocess.run(["git", "-C", str(folder), *command, "--quiet"], check=True)
-        Path(shutil.copytree(build(folder)[0].parent, cached.with_suffix(f".{os.getpid()}"))).rename(cached)
+        built = build(folder, python=_python_for(release, folder))[0].parent
+        Path(shutil.copytree(built, cached.with_suffix(f".{os.getpid()}"))).rename(cached)
     return cached
+
+
+def _python_for(release, folder):
+    """A release that runs on the distribution's Python must be built with it."""
+    if release not in RELEASES or release > WITH_HOST_ETCD:
+        return sys.executable
+    with outside_time_limit():
+        subprocess.run(["make", "-C", folder, "venv", "PYTHON=/usr/bin/python3"], timeout=BUILD_TIMEOUT_S, check=True)
+    return str(folder / ".venv/bin/python")
 
 
 def upgrade_all_at_once(site, options=""):
