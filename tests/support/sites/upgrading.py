@@ -37,8 +37,9 @@ def _python_for(release, folder):
     """A release that runs on the distribution's Python must be built with it."""
     if release not in RELEASES or release > WITH_HOST_ETCD:
         return sys.executable
+    command = ["/usr/bin/python3", "deploy/setup/setup.py", "--venv-only"]
     with outside_time_limit():
-        subprocess.run(["make", "-C", folder, "venv", "PYTHON=/usr/bin/python3"], timeout=BUILD_TIMEOUT_S, check=True)
+        subprocess.run(command, cwd=folder, timeout=BUILD_TIMEOUT_S, check=True)
     return str(folder / ".venv/bin/python")
 
 
