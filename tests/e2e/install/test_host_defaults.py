@@ -19,7 +19,7 @@ from tests.support.sites.home_site import (
     first_hop,
     ip,
 )
-from tests.support.sites.systemd_machine import PACKAGES, PROGRAM
+from tests.support.sites.systemd_machine import IMPORT_PATHS, PACKAGES, PROGRAM, SITE_PACKAGES
 
 pytestmark = [pytest.mark.early("packages"), pytest.mark.root, pytest.mark.timeout(600)]
 
@@ -72,6 +72,7 @@ class NetworkdSite(HomeSite):
         subprocess.run(["cp", "-a", *sources, f"{opt}/bgplb"], check=True)
         subprocess.run(["cp", "-a", PACKAGES, f"{opt}/packages"], check=True)
         host.install_python()
+        host.write(f"{SITE_PACKAGES}/bgplb.pth", IMPORT_PATHS)
         host.write("/usr/local/bin/bgplb", PROGRAM, 0o755)
 
     def served(self):
@@ -153,14 +154,14 @@ def test_the_site_outlasts_a_reload_and_a_restart_of_firewalld(site):
         assert "firewall" not in site[GATEWAY].type(site.join)
 
 
-def keeps_routing(host, script):
-    """Whether `script` leaves the rules and routes alone. The agent is paused, so that it cannot restore them."""
+def routing_changes(host, script):
+    """The rules and routes that `script` adds or deletes. The agent is paused, so that it cannot restore them."""
     signal = f"systemctl kill --kill-who=main bgplb-{'edge' if host.name == SERVER else 'node'}-agent -s"
     before = host.type(f"{signal} STOP; {ROUTING}")
     try:
         assert "proto 77" in before or "bgplb-" in before
         host.type(script)
-        return host.type(ROUTING) == before
+        return set(host.type(ROUTING).splitlines()) ^ set(before.splitlines())
     finally:
         host.type(f"{signal} CONT")
 
@@ -172,9 +173,9 @@ def test_networkd_leaves_rules_and_routes_only_with_the_drop_in(site):
         systemctl restart systemd-networkd; until networkctl list eth0 | grep -q configured; do sleep 0.1; done"""
     for host in site.hosts.values():
         assert "networkd" not in host.ask("bgplb", "doctor").stdout
-        assert keeps_routing(host, script)
+        assert routing_changes(host, script) == set()
         site.served()
-    assert not keeps_routing(site[GATEWAY], f"{DROP_INS} -delete; systemctl restart systemd-networkd; {script}")
+    assert routing_changes(site[GATEWAY], f"{DROP_INS} -delete; systemctl restart systemd-networkd; {script}")
     site.served()
 
 
@@ -195,7 +196,7 @@ def test_network_manager_leaves_interfaces_rules_and_routes(site):
     assert "3780" in host.type("bgplb firewall reload; firewall-cmd --zone=work --list-rich-rules")
     assert host.type("firewall-cmd --get-zone-of-interface=eth0") == "work\n"
     for script in ("nmcli general reload; nmcli device reapply eth0", "systemctl restart NetworkManager; nm-online -s"):
-        assert keeps_routing(host, script)
+        assert routing_changes(host, script) == set()
         site.served()
     devices = host.type("nmcli -t -f DEVICE,STATE device | grep bgplb-").splitlines()
     assert {line.partition(":")[2] for line in devices} == {"unmanaged"}

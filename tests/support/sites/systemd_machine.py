@@ -6,6 +6,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -23,11 +24,12 @@ SYSTEMD = Path("/lib/systemd/systemd")
 PACKAGES = next(Path(path) for path in sys.path if path.endswith("site-packages"))
 PROGRAM = """\
 #!/opt/python/bin/python3
-import sys
-sys.path[:0] = ["/opt/bgplb", "/opt/packages"]
 from orchestrator.cli.main import main
 main()
 """
+SITE_PACKAGES = f"/opt/python/lib/python{sysconfig.get_python_version()}/site-packages"
+IMPORT_PATHS = "/opt/bgplb\n/opt/packages\n"
+"""For a .pth file there, because the daemons start the interpreter too."""
 LIBRARIES = "/opt/python/lib"
 """The interpreter may come with a library of its own beside it."""
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin:/usr/lib/bgplb/bin"
@@ -80,6 +82,9 @@ class SystemdMachine:
             files["/etc/systemd/system.conf"] = f"[Manager]\nDefaultEnvironment=LD_LIBRARY_PATH={LIBRARIES}\n"
         self._spec = folder / f"{name}.json"
         binds = [(sys.base_prefix, "/opt/python"), (str(REPOSITORY), "/opt/bgplb"), (str(PACKAGES), "/opt/packages")]
+        (site_packages := folder / f"site-packages-{name}").mkdir()
+        (site_packages / "bgplb.pth").write_text(IMPORT_PATHS)
+        binds.append((str(site_packages), SITE_PACKAGES))
         document = {
             "root": str(root),
             "debian": debian,
