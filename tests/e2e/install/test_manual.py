@@ -35,7 +35,8 @@ def programs_of(tmp_path_factory) -> dict[str, set[str]]:
     for package in folder.glob("*.deb"):
         files = subprocess.check_output(["dpkg-deb", "--contents", package], text=True)
         found[package.name.partition("_")[0]] = set(re.findall(r" \./(?:usr/)?s?bin/(\S+)", files))
-    found["iptables"].add("iptables")  # an alternative, which its installation registers
+    for name, alternative in (("iptables", "iptables"), ("netcat-openbsd", "nc")):
+        found[name].add(alternative)  # its installation registers it
     for name in found.keys() & {"python3", "python3-venv"}:
         found[name] |= found["python3-minimal"]
     found[""].add("python3.15")  # docs/reference/platforms.md says where to get it

@@ -15,7 +15,7 @@ def shell_lines(page: Page) -> Iterator[str]:
     """The lines of shell blocks and of indented blocks, without prompts, output and here-documents."""
     indented = re.findall(r"\n\n((?: {4,}\S.*\n)+)", FENCE.sub("", page.text))
     for language, body in (*FENCE.findall(page.text), *(("sh", each) for each in indented)):
-        script = re.sub(r"(?ms)<<(\w+)$.*?^\1$", "", body.replace("\\\n", " "))
+        script = re.sub(r"(?ms)<<(\w+)$.*?^ *\1$", "", body.replace("\\\n", " "))
         if language == "console":
             yield from re.findall(r"(?m)^[\w-]*[#$] +(.*)", script)
         elif language == "sh":
