@@ -52,6 +52,7 @@ GROUPS = {
     "allow-lists": Group(
         {
             "dataplane/nft/allow_lists.py": (),
+            "dataplane/nft/matches.py": (),
             "dataplane/conntrack/edge_flows.py": (),
         },
         (
@@ -59,6 +60,7 @@ GROUPS = {
             "tests/contract/kernel/test_long_lists.py",
             "tests/contract/kernel/test_edge_filters.py",
             "tests/unit/dataplane/test_edge_flows.py",
+            "tests/unit/dataplane/test_nft_matches.py",
         ),
     ),
     "tunnel-filter": Group({"dataplane/nft/tunnel_filter.py": ()}, ("tests/contract/kernel/test_tunnel_packets.py",)),
