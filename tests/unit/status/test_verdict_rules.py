@@ -2,7 +2,8 @@
 
 import pytest
 
-from orchestrator.status.verdict import displayed_states, unconfirmed_pools, verdict, with_verdict
+from fsm.problems import FaultKind
+from orchestrator.status.verdict import displayed_states, pools_before_step, unconfirmed_pools, verdict, with_verdict
 from tests.support.cli.documents import (
     BLOCKED_PROBE,
     DEAD_A,
@@ -424,3 +425,41 @@ def test_an_unreadable_pool_is_not_listed_again_beside_its_problem():
 
 def test_a_compute_node_does_not_count_pools():
     assert verdict(site(machine={"role": "node", "kind": "compute", "name": "c-1"}))["text"] == "c-1 is a compute node."
+
+
+def lacking_step(*prefixes, kind=FaultKind.HOST_STEP):
+    return gateway("gw-a", faults=[fault(kind, certain=False) | {"prefixes": list(prefixes)}])
+
+
+NEW = pool(name="new", prefixes=[V6], standby=None)
+
+
+@pytest.mark.parametrize(
+    ("status", "waiting"),
+    [
+        (site(MAIL, NEW, a=lacking_step(V6)), {"new"}),
+        (site(MAIL, NEW, a=lacking_step(V4, V6)), {"mail", "new"}),
+        (site(MAIL, NEW | {"group": "other"}, a=lacking_step(V6)), set()),
+        (site(MAIL, NEW, a=lacking_step(V6, kind=FaultKind.HOST_STEP_DUE)), set()),
+    ],
+    ids=["one pool", "both pools", "another group", "the port is served"],
+)
+def test_a_pool_waits_only_if_one_of_its_ports_is_closed_until_the_hosts_step(status, waiting):
+    assert pools_before_step(status) == waiting
+
+
+@pytest.mark.parametrize(
+    ("pools", "word", "summary"),
+    [
+        ([MAIL, NEW], "DEGRADED", f"1 of 2 pools served, waiting for the host of new. {TAKEOVER}."),
+        ([NEW], "DEGRADED", "0 of 1 pools served, waiting for the host of new."),
+        ([NEW | {"state": "Stranded"}], "OUTAGE", "0 of 1 pools served, nobody serves new."),
+    ],
+)
+def test_a_pool_that_waits_for_its_hosts_step_is_not_served_but_no_outage(pools, word, summary):
+    found = verdict(site(*pools, a=lacking_step(V6)))
+    assert (found["word"], found["text"]) == (word, f"{found['cause']}; {summary}")
+
+
+def test_a_summary_of_egress_policies_need_not_list_unconfirmed_ones():
+    assert verdict(site(tenants={"policies": 1, "no_way_out": [], "no_node": []}))["word"] == "OK"
