@@ -18,7 +18,9 @@ from fsm.records import (
 )
 from fsm.records.cluster import LocalService, PoolServices, PortClaim
 from fsm.records.forwarding import Forward, PortMapping, digest
+from fsm.records.lans import Lan
 from fsm.records.outbound import Outbound, SourceNat
+from fsm.records.reports import CheckBasis
 from fsm.records.service_probes import ServiceProbeResult
 from fsm.types import Health, NotReady
 from tests.support.fsm.exposed_ports import SPEC, gateway
@@ -26,6 +28,7 @@ from tests.support.fsm.exposed_ports import SPEC, gateway
 MAPPING = PortMapping("", "tcp", 443, 443, "192.0.2.1")
 MAPPED = replace(SPEC, port_mappings=(MAPPING,))
 FILTERED = replace(SPEC, port_mappings=(replace(MAPPING, sources=("198.51.100.0/24",)),))
+LIMITED = replace(SPEC, port_mappings=(replace(MAPPING, client_rate=10),))
 OUTBOUND = replace(SPEC, outbound=Outbound(edge=(SourceNat("192.0.2.0/26", ""),)))
 CLAIMED = replace(MAPPED, services=PoolServices(claims=(PortClaim("ns/shop", MAPPING),)))
 DROPS, ELSEWHERE = PathFault("dropped", "it drops"), PathFault("dropped", "it drops", ("198.51.100.0/24",))
@@ -84,6 +87,25 @@ def test_gateway_with_a_failing_service_health_check_is_marked_blocked_for_the_p
     assert health_for_pool({"gw-a": gateway()}, replace(SPEC, forwards=forwards), {"gw-a": report})["gw-a"].blocked
 
 
+@pytest.mark.parametrize(
+    ("lans", "owner_health"),
+    [
+        ((Lan("home", ("gw-a", "gw-b")),), Health.HEALTHY),
+        ((Lan("home", ("gw-a",)), Lan("cabin", ("gw-b",))), Health.IMPAIRED),
+    ],
+    ids=["one LAN", "two LANs"],
+)
+def test_a_failing_application_on_the_lan_counts_against_the_owner_only_if_another_lan_passes(lans, owner_health):
+    forwards = (Forward("192.0.2.1", "tcp", 443, 443, "192.168.1.20", 443),)
+    standby = NodePoolReport(1, announcing=False, answers=True, service="passing", forwarded=digest(forwards))
+    basis = CheckBasis(shared=True, application=True)
+    owner = replace(standby, announcing=True, service="failing", service_basis=basis)
+    gateways = {"gw-a": gateway(), "gw-b": gateway("gw-b")}
+    group = EdgeGatewaySpec("group", (), tuple(gateways), 2, lans=lans)
+    found = health_for_pool(gateways, replace(SPEC, forwards=forwards), {"gw-a": owner, "gw-b": standby}, group)
+    assert found["gw-a"].health == owner_health
+
+
 def test_gateway_that_one_of_several_independent_edges_reaches_counts_as_reachable():
     group = EdgeGatewaySpec("group", tuple(EdgeSpec(x, "203.0.113.1", 1) for x in EDGES), (), 2, decided_by="edges")
     partial = {"gw-a": gateway(reachable=False, unreachable_from=EDGES[1:], by_edge={"edge-1": Health.HEALTHY})}
@@ -104,6 +126,7 @@ APPLIED, NOT_FORWARDED, NOT_MAPPED = (
     ("PathBlocked", "NotForwarded"),
     ("PathBlocked", "PortsNotMapped"),
 )
+LACKS_LISTS = "edge-1, edge-2 has not applied portMappings with their lists and limits"
 
 
 @pytest.mark.parametrize(
@@ -121,16 +144,11 @@ APPLIED, NOT_FORWARDED, NOT_MAPPED = (
         (MAPPED, gateway(edge_faults=on_edges(DECLINED, *EDGES)), None, NOT_FORWARDED, "edge-1: 443/tcp"),
         (CLAIMED, gateway(edge_faults=on_edges(DECLINED, *EDGES)), None, None, ""),
         (MAPPED, gateway(), reports(APPLIED, APPLIED), None, ""),
-        (MAPPED, gateway(), reports(APPLIED, ""), NOT_MAPPED, "edge-2 has not applied portMappings"),
+        (MAPPED, gateway(), reports(APPLIED, ""), NOT_MAPPED, "edge-2 has not applied portMappings or proxy"),
         (replace(SPEC, proxy_neighbors=True), gateway(), reports("", ""), NOT_MAPPED, "edge-1, edge-2 has not"),
         (OUTBOUND, gateway(), reports("", ""), NOT_MAPPED, "edge-1, edge-2 has not applied the source NAT"),
-        (
-            FILTERED,
-            gateway(),
-            reports(APPLIED, APPLIED),
-            NOT_MAPPED,
-            "edge-1, edge-2 has not applied portMappings",
-        ),
+        (FILTERED, gateway(), reports(APPLIED, APPLIED), NOT_MAPPED, LACKS_LISTS),
+        (LIMITED, gateway(), reports(APPLIED, APPLIED), NOT_MAPPED, LACKS_LISTS),
         (replace(MAPPED, deleted=True), gateway(), reports("", ""), None, ""),
         (SPEC, gateway(), reports(APPLIED, APPLIED), None, ""),
         (SPEC, gateway(lost_family="IPv6"), None, ("FamilyDown", "NoGatewayServesIt"), "IPv6 is down on gw-a"),

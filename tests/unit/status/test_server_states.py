@@ -111,6 +111,25 @@ def test_what_a_server_skips_is_a_note_only_while_another_serves_it(kind, other,
 
 
 @pytest.mark.parametrize(
+    ("host", "fields", "is_listed"),
+    [
+        ("edge-2", {}, False),
+        ("edge-1", {}, True),
+        ("edge-2", {"subject": "80/tcp"}, True),
+        ("edge-2", {"certain": True}, True),
+        ("edge-2", {"kind": "dropped"}, True),
+    ],
+    ids=["the same", "another server", "another port", "it was reached before", "another kind"],
+)
+def test_a_port_never_reached_is_not_listed_again_if_the_servers_state_has_it_as_closed(host, fields, is_listed):
+    blocked = fault("blocked", certain=False) | {"subject": "443/tcp"} | fields
+    edges = [edge(name=name, faults=[blocked]) if name == host else edge(name=name) for name in ("edge-1", "edge-2")]
+    server = {"name": "edge-2", "state": "Serving", "closed": ["443/tcp"], "faults": [], "drained": False}
+    codes = verdict(site(edges=edges, servers=[server]))["reason_codes"]
+    assert sorted(codes) == (["PathFault", "ServerFaulty"] if is_listed else ["ServerFaulty"])
+
+
+@pytest.mark.parametrize(
     ("changes", "exit_code", "took_s"),
     [
         ({3: OUT}, 0, 68),

@@ -2,6 +2,7 @@
 
 import pytest
 
+from orchestrator.migrations.releases import OLDEST_SUPPORTED, WAYS_OUT
 from orchestrator.status.host_reasons import gateway_problem, gateway_problems, unused_ports
 from orchestrator.status.verdict import UNPROVEN, displayed_states, incidents, verdict
 from tests.support.cli.documents import (
@@ -40,6 +41,10 @@ def spread(first, second, **fields):
     shards = [first | {"name": "web.0"}, second | {"name": "web.1", "owner": "gw-b"}]
     conditions = {x["type"]: x for x in (*second["conditions"], *first["conditions"])}.values()
     return pool(*conditions, shards=[each | {"target": None} for each in shards], spread=2, **fields)
+
+
+def folded(status):
+    return "; ".join(" > ".join(each.code for each in (cause, *rest)) for cause, rest in incidents(status))
 
 
 @pytest.mark.parametrize(
@@ -93,8 +98,7 @@ def spread(first, second, **fields):
     ],
 )
 def test_a_reason_is_folded_only_under_a_fault_that_explains_it(status, expected):
-    found = (" > ".join(each.code for each in (cause, *rest)) for cause, rest in incidents(status))
-    assert "; ".join(found) == expected
+    assert folded(status) == expected
 
 
 @pytest.mark.parametrize(
@@ -196,3 +200,36 @@ def test_an_active_active_pool_gets_no_advice_to_move():
 def test_the_verdict_says_what_the_servers_survive_only_from_current_data(age_ms, survives):
     status = site(edges=[edge(independent=True, gateways={"gw-a": UP})], age_ms=age_ms)
     assert verdict(status)["survival"]["survives"] == survives
+
+
+def too_old(role, name, *pools, **fields):
+    return site(*pools, agents=[{"role": role, "name": name, "version": "0.6.0"}], **fields)
+
+
+def test_a_daemon_that_is_too_old_is_named_with_its_version_and_the_ways_out():
+    status = too_old("node", "gw-b")
+    status["agents"].append({"role": "node", "name": "gw-a", "version": OLDEST_SUPPORTED})
+    (reason,) = ranked_reasons(status)
+    assert reason.text == f"node gw-b is too old (0.6.0) to run beside this version; {WAYS_OUT}"
+    assert (reason.ids, reason.fix) == (("UnsupportedRelease/gw-b/node",), WAYS_OUT)
+
+
+OTHER_EDGE = edge(name="edge-2", group="other")
+
+
+@pytest.mark.parametrize(
+    ("status", "expected"),
+    [
+        (too_old("node", "gw-b", b=DEAD_B), "UnsupportedRelease > GatewayDead"),
+        (too_old("node", "gw-a", b=DEAD_B), "UnsupportedRelease; GatewayDead"),
+        (too_old("orchestrator", "gw-b", b=DEAD_B), "UnsupportedRelease; GatewayDead"),
+        (too_old("edge", "edge-1", pool("EdgeDown"), edges=STALE_EDGE), "UnsupportedRelease > EdgeDown"),
+        (too_old("edge", "edge-2", pool("EdgeDown"), edges=[edge(), OTHER_EDGE]), "EdgeDown; UnsupportedRelease"),
+        (too_old("orchestrator", "edge-1", pool("EdgeDown")), "EdgeDown; UnsupportedRelease"),
+        (too_old("orchestrator", "edge-1", edges=STALE_EDGE), "UnsupportedRelease; EdgeNotReporting"),
+        (too_old("orchestrator", "edge-1", orchestrators=SILENT_ORCHESTRATOR), "UnsupportedRelease"),
+        (too_old("node", "edge-1", orchestrators=SILENT_ORCHESTRATOR), "UnsupportedRelease; OrchestratorNotReporting"),
+    ],
+)
+def test_an_old_release_explains_only_the_symptoms_of_that_daemon(status, expected):
+    assert folded(status) == expected
