@@ -155,15 +155,20 @@ def test_the_site_outlasts_a_reload_and_a_restart_of_firewalld(site):
 
 
 def routing_changes(host, script):
-    """The rules and routes that `script` adds or deletes. The agent is paused, so that it cannot restore them."""
+    """The rules and routes that `script` adds or deletes while the agent is paused. It must then restore them.
+
+    Routes over eth0 do not count: the kernel deletes them when a manager replaces that link's address.
+    """
     signal = f"systemctl kill --kill-who=main bgplb-{'edge' if host.name == SERVER else 'node'}-agent -s"
-    before = host.type(f"{signal} STOP; {ROUTING}")
+    before = set(host.type(f"{signal} STOP; {ROUTING}").splitlines())
     try:
-        assert "proto 77" in before or "bgplb-" in before
+        assert any("proto 77" in line or "bgplb-" in line for line in before)
         host.type(script)
-        return set(host.type(ROUTING).splitlines()) ^ set(before.splitlines())
+        changed = set(host.type(ROUTING).splitlines()) ^ before
     finally:
         host.type(f"{signal} CONT")
+    host.wait(lambda: before <= set(host.type(ROUTING).splitlines()), "the agent restores its routing", 30)
+    return {line for line in changed if " dev eth0 " not in line}
 
 
 def test_networkd_leaves_rules_and_routes_only_with_the_drop_in(site):
