@@ -175,7 +175,11 @@ def _shard_outcome(status: Status, whole: PoolStatus, pool: PoolStatus, spec: Po
     )
     unprotected = any(each["type"] == FLOWS_UNPROTECTED for each in pool["conditions"])
     unprotected |= any(fault["kind"] in (*SESSION_FAULTS, FaultKind.RULES_REFUSED) for _, fault in faults)
-    keeps = bool(pool.get("session_addresses")) and not unprotected
+    has_sessions = bool(pool.get("session_addresses"))
+    is_before_sync = any(each["name"] == pool["owner"] and not each.get("conntrack_sync") for each in gateways)
+    if has_sessions and is_before_sync and state is State.SERVED:
+        reasons += (f"conntrack sync has not started on {pool['owner']}",)
+    keeps = has_sessions and not (unprotected or is_before_sync)
     notes = tuple(x["message"] for x in pool["conditions"] if x["type"] in (SERVICE_UNPROVEN, CHECK_BACKED_OFF))
     if outside.is_unproven_outside(whole):
         notes += (outside.UNPROVEN_NOTE,)

@@ -150,6 +150,16 @@ async def test_gateways_learn_the_address_at_which_clients_connect(site):
     assert site.gateways["gw-b"].commands["web"].public_addresses == ("203.0.113.11",)
 
 
+@pytest.mark.parametrize("sync", [None, {"peers": {}, "unencrypted": []}])
+async def test_expose_promises_to_keep_connections_only_once_conntrack_sync_runs(site, sync):
+    site.replica.offer(group(), kept := replace(NAS, session_addresses=("192.168.1.240",)))
+    await site.hear(KNOWN, KNOWN)
+    shown = status(site)
+    result = outcome(shown | {"gateways": [each | {"conntrack_sync": sync} for each in shown["gateways"]]}, kept)
+    is_waiting = any("conntrack sync has not started" in each for each in result.reasons)
+    assert (result.keeps_connections, is_waiting) == (bool(sync), not sync)
+
+
 @pytest.mark.parametrize(
     "change",
     [{"session_addresses": ("192.168.1.240",)}, {"health_check": HealthCheck(NAS.forwards[0].address, 80, "/")}],
