@@ -136,6 +136,9 @@ def test_a_new_wireguard_go_interrupts_only_a_server_and_only_on_request(site, n
     if name == SERVER:
         with site.no_loss(SERVER, allowed=ONE_HANDSHAKE):
             assert "replace wireguard-go" in site.enter(name, "bgplb upgrade --allow-interruption")
+    else:  # the client's open connections may have kept it
+        site.enter(name, "bgplb upgrade --allow-interruption")
+    assert site.enter(name, "bgplb upgrade --dry-run") == "nothing to restart\n"
     assert site.served()
     assert name != SERVER or site.epochs() == before
 
