@@ -14,7 +14,7 @@ from tests.sim.connections import FIRST_STALL_SEED
         pytest.param(0, 3, marks=pytest.mark.slow),
         pytest.param(3, 37, marks=pytest.mark.chaos),
         pytest.param(FIRST_STALL_SEED, 1, marks=pytest.mark.slow),
-        pytest.param(FIRST_STALL_SEED + 1, 17, marks=pytest.mark.chaos),
+        *(pytest.param(FIRST_STALL_SEED + first, 3, marks=pytest.mark.chaos) for first in range(1, 17, 3)),
     ],
 )
 def test_former_owners_answer_only_their_own_connections_and_lose_none(first, seeds):
