@@ -198,6 +198,15 @@ class Installation:
 
     # ---- current state -----------------------------------------------------------------------------------------------
 
+    def detoured_owners(self) -> dict[tuple[str, str], str]:
+        """The owner of each pool for which an edge is making a detour, by (pool, edge)."""
+        return {
+            (pool, name): edge.agent.state.fence.pools[pool].command.owner
+            for name, edge in self.edges.items()
+            for pool, detour in edge.agent.state.detours.items()
+            if detour.via
+        }
+
     def record(self, name: str) -> PoolRecord | None:
         kv = self.etcd.items.get(KEYS.machine("pool", name))
         return decode(kv.value, PoolRecord) if kv else None

@@ -145,13 +145,14 @@ class LeaderlessTrial(Trial):
         world, (first, *others) = self.world, self.world.edges
         if not others:
             return
-        world.on_route = partial(self._must_stay, "N2", self._routes())
+        world.on_route = partial(self._must_stay, "N2", self._routes(), may_detour=True)
         for gateway in world.gateways:
             self._cut(first if gateway == owner.name else others[0], gateway, 2 * REST_S + 1.0)
         world.run(REST_S)
+        world.on_route()  # a move that follows a detour changes no route
         world.on_route = None
         self._lose_leader(random, (REST_S,))
-        if self._routes()[self.pool, first] == owner.name:
+        if (self._routes() | world.detoured_owners())[self.pool, first] == owner.name:
             world.report_violation(f"N1: {first} still waits for the leader that answered it")
         world.run(1.0)
 
@@ -178,7 +179,8 @@ class LeaderlessTrial(Trial):
         if owner.name in routes.values() or len(routes) < len(self.world.pools) * len(self.world.edges):
             self.world.report_violation(f"N1: {owner.name} is dead, and the routes are {routes}")
 
-    def _must_stay(self, invariant, before):
-        for (pool, edge), gateway in self._routes().items() - before.items():
+    def _must_stay(self, invariant, before, may_detour=False):
+        routes = self._routes() | (self.world.detoured_owners() if may_detour else {})
+        for (pool, edge), gateway in routes.items() - before.items():
             if gateway not in (used for (name, _), used in before.items() if name == pool):
                 self.world.report_violation(f"{invariant}: {edge} moved {pool} from {before[pool, edge]} to {gateway}")

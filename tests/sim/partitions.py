@@ -76,15 +76,7 @@ class PartitionTrial(Trial):
             for route in edge.kernel.state.routes:
                 if route.table == TABLE_MAIN and route.prefix in pools:
                     found[pools[route.prefix], name] = gateways[route.device]
-        return found | self._detoured_owners()
-
-    def _detoured_owners(self):
-        return {
-            (pool, name): edge.agent.state.fence.pools[pool].command.owner
-            for name, edge in self.world.edges.items()
-            for pool, detour in edge.agent.state.detours.items()
-            if detour.via
-        }
+        return found | self.world.detoured_owners()
 
     def _reached(self):
         """The gateways that each edge reaches."""
@@ -213,7 +205,7 @@ class PartitionTrial(Trial):
             yield f"P2: {pool} is routed {used}, but the edges reach {live}"
 
     def _check_detours(self, reached):
-        for (pool, edge), owner in self._detoured_owners().items():
+        for (pool, edge), owner in self.world.detoured_owners().items():
             if owner in reached[edge]:
                 self.world.report_violation(f"P7: {edge} keeps {pool} away from {owner}, which it reaches")
 
