@@ -27,8 +27,8 @@ def installed_over(release, tmp_path_factory):
     released = released_packages(release, tmp_path_factory.getbasetemp())
     with closing(Installation(tmp_path_factory.mktemp("hosts"))) as site:
         site.install(released)
-        site.programs()
         site["orch-1"].type("bgplb status --wait 100")
+        site.programs()
         yield site
 
 
@@ -59,6 +59,7 @@ def upgrade_together_without_losing_a_packet(site):
 
 def test_hosts_of_the_previous_release_take_turns(tmp_path_factory):
     with installed_over(PREVIOUS, tmp_path_factory) as site:
+        site["orch-1"].type("bgplb status --wait 100")
         upgrade_together_without_losing_a_packet(site)
 
 
