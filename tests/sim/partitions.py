@@ -21,6 +21,7 @@ from itertools import product
 from random import Random
 
 from dataplane.model import TABLE_MAIN
+from fsm.types import PoolState
 from orchestrator.status import view
 from orchestrator.status.verdict import verdict
 from tests.sim.checker import KEYS
@@ -34,6 +35,8 @@ LOCAL_FAILOVER_S = 1.0
 """The time that an edge gets to fail over by itself."""
 FALLBACK_S = 3.0
 """The further time that it gets for a default pool."""
+ANSWER_S = 3.5
+"""The further time for an edge that had lost the owner before: the last leader's answer to it must expire."""
 DETOUR_S = 2.0
 """The time in which the sessions of a healed link come up."""
 QUIET_S = 6.0
@@ -123,7 +126,8 @@ class PartitionTrial(Trial):
         if absent:
             self._check_alone(before, reached, {PER_EDGE})
             if random.random() < 0.6:
-                world.run(FALLBACK_S)
+                was_answered = any(before[DEFAULT, edge] not in reached[edge] for edge in reached)
+                world.run(FALLBACK_S + ANSWER_S * was_answered)
                 self._check_alone(before, reached, {PER_EDGE, DEFAULT})
             self._control_plane(absent, up=True)
         now = self._reached()
@@ -150,7 +154,10 @@ class PartitionTrial(Trial):
             is_early = pool not in due and was in reached_before[edge]
             if gateway != was and (is_early or was in reached[edge] & reached_before[edge]):
                 self.world.report_violation(f"P1: {edge} moved {pool} from {was} to {gateway} by itself")
-            could = pool in due and was == self.world.record(pool).owner and reached[edge] & reached_before[edge]
+            record, standbys = self.world.record(pool), reached[edge] & reached_before[edge]
+            if record.state == PoolState.STRANDED:  # its plans date from before
+                standbys &= {plan.target for plan in record.plan}
+            could = pool in due and was == record.owner and standbys
             if could and gateway not in reached[edge]:
                 self.world.report_violation(
                     f"P1: {edge} routes {pool} to {gateway}, but reaches {sorted(reached[edge])}"
