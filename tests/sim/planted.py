@@ -291,7 +291,8 @@ PLANTED: dict[str, Planted] = {
         (*(replace(step, duration_scale=60.0) for step in SUPERSEDED_MID_MOVE[:2]), SUPERSEDED_MID_MOVE[2]),
     ),
     "an edge that lost its state gets no new commands": Planted(
-        _returns(edge_epochs, "renewed_edges", ()), ("L1", "S4"), (Step("edge_reboot"), Step("edge_state_lost", 0.1))
+        _both(_returns(edge_epochs, "renewed_edges", ()), _returns(evaluate, "_plan_outdated")), ("L1", "S4"),
+        (Step("edge_reboot"), Step("edge_state_lost", 0.1)),
     ),
     "an epoch counter of 0 is taken for an absent key": Planted(
         _wrapped(StoreCache, "mod_revision", _zero_is_absent),
@@ -306,7 +307,10 @@ PLANTED: dict[str, Planted] = {
         (Step("store_cut", 0.0, "edge"), Step("delete", 0.1)),
     ),
     "the old gateway may go on sending": Planted(_returns_async(Steering, "_revoke"), ("S1", "S4"), (OWNER_DIES,)),
-    "the linger of a move does not end": Planted(_returns_async(PoolMover, "_drain"), ("S1", "S4"), (Step("drain"),)),
+    "the linger of a move does not end": Planted(  # the fence of a former owner would end it too
+        _both(_returns_async(PoolMover, "_drain"), _patch(finishing, "leaving", lambda event, *_: event)),
+        ("S1", "S4"), (Step("drain"),),
+    ),
     "commands are applied before they are saved": Planted(
         _patch(CommandQueue, "_persist", _writes_later), ("S1", "S2"),
         (Step("disk_stall", 0.0, "edge"), Step("drain", 0.1),
