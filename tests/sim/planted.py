@@ -265,6 +265,9 @@ def _looks_up_other_houses(update):
     return changed
 
 
+_NO_FORMER_OWNER = _patch(finishing, "leaving", lambda event, *_: event)
+"""A former owner may send until it is fenced, which hides the faults of a move's linger."""
+
 PLANTED: dict[str, Planted] = {
     "a stale command is applied": Planted(
         _returns(fence, "_refusal"), ("S1", "S2"), (NO_LEADER, OWNER_DIES, Step("kill_agent", 1.0, "edge"))
@@ -307,9 +310,8 @@ PLANTED: dict[str, Planted] = {
         (Step("store_cut", 0.0, "edge"), Step("delete", 0.1)),
     ),
     "the old gateway may go on sending": Planted(_returns_async(Steering, "_revoke"), ("S1", "S4"), (OWNER_DIES,)),
-    "the linger of a move does not end": Planted(  # the fence of a former owner would end it too
-        _both(_returns_async(PoolMover, "_drain"), _patch(finishing, "leaving", lambda event, *_: event)),
-        ("S1", "S4"), (Step("drain"),),
+    "the linger of a move does not end": Planted(
+        _both(_returns_async(PoolMover, "_drain"), _NO_FORMER_OWNER), ("S1", "S4"), (Step("drain"),),
     ),
     "commands are applied before they are saved": Planted(
         _patch(CommandQueue, "_persist", _writes_later), ("S1", "S2"),
@@ -378,7 +380,7 @@ PLANTED: dict[str, Planted] = {
         _returns(SharedPrefixes, "needed_by", frozenset()), ("S1",), (OWNER_DIES,), shards=True
     ),
     "a shard cuts the drain of another short": Planted(
-        _returns(SharedPrefixes, "begin_move"), ("S1",),
+        _both(_returns(SharedPrefixes, "begin_move"), _NO_FORMER_OWNER), ("S1",),
         (Step("kernel_slow"), Step("drain_gateway", 0.1, "owner")), shards=True,
     ),
     "a gateway may send after its last shard has left": Planted(
@@ -435,7 +437,7 @@ PLANTED: dict[str, Planted] = {
         _returns(TenantEgress, "observe"), ("S4",),
         (Step("kill_compute_agent", 0.0, "node-1"), Step("toggle_policy", 0.1, "node-1")), egress=True,
     ),
-    "a planned move names no former owner": _in_a_move(_patch(finishing, "leaving", lambda event, *_: event), "K1"),
+    "a planned move names no former owner": _in_a_move(_NO_FORMER_OWNER, "K1"),
     "a missing count is taken for none": _in_a_move(_returns(finishing, "_full_count", Remaining("", 0, 0)), "K1"),
     "a new leader believes the old one's clock": _in_a_move(
         _wrapped(pool_core, "resume", _keeps_former_deadlines), "K1", Step("kill_orchestrator", 3.0, "leader")
