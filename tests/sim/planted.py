@@ -153,8 +153,12 @@ def _in_a_move(plant: Callable[[], None], invariant: str, *then: Step) -> Plante
     return Planted(plant, (invariant,), (Step("drain", 1.0), *then), connections=True)
 
 
+def _trusting_every_router(same_router: Any) -> Any:
+    return lambda witnesses, _trusts: same_router(witnesses, lambda *_names: True)
+
+
 def _unfenced(stay: Any) -> Any:
-    return lambda *fields: replace(stay(*fields), is_fenced=False)
+    return lambda *fields, **named: replace(stay(*fields, **named), is_fenced=False)
 
 
 def _keeps_former_deadlines(resume: Any) -> Any:
@@ -453,7 +457,8 @@ PLANTED: dict[str, Planted] = {
         _patch(FlowKeeper, "setup", _forgets_holds), "K1", Step("kill_agent", 3.0, "edge")
     ),
     "every gateway has the same router": Planted(
-        _returns(links, "distinctive", {"any"}), ("H1", "H3"), homes=(0,)
+        _both(_returns(links, "distinctive", {"any"}), _wrapped(links, "_same_router", _trusting_every_router)),
+        ("H1", "H3"), homes=(0,),
     ),
     "an edge sees no outage of one house": Planted(_returns(SiteOutages, "set_lans"), ("H2",), homes=(0, 1)),
     "a congested line is looked up in another house": Planted(
