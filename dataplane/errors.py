@@ -26,9 +26,11 @@ class KernelRefused(KernelError):
     """
 
     def __init__(self, errno: int, op: object, detail: str = "") -> None:
-        name = errno_names.errorcode.get(errno, str(errno))
-        reason = detail or os.strerror(errno)
-        super().__init__(f"the kernel refused {op}: {name}: {reason}")
+        if errno:
+            name = errno_names.errorcode.get(errno, str(errno))
+            super().__init__(f"the kernel refused {op}: {name}: {detail or os.strerror(errno)}")
+        else:
+            super().__init__(f"{op} failed: {detail}")
         self.errno = errno
         self.op = op
 

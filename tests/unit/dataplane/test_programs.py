@@ -45,7 +45,7 @@ def test_program_lookup_ignores_the_path_variable(
 
 async def test_program_error_includes_its_stderr(folder: Path) -> None:
     script(folder, "nft", "echo no such chain >&2; exit 3")
-    with pytest.raises(KernelRefused, match=r"nft list: .*no such chain"):
+    with pytest.raises(KernelRefused, match=r"^nft list failed: no such chain$"):
         await programs.run("nft", "list")
 
 
