@@ -226,6 +226,19 @@ def _is_cut_off(report: EdgeReport | None, gateways: Iterable[str]) -> bool:
     return all(obs.session != Session.UP and obs.probe == Probe.FAILING for obs in observations)
 
 
+def _without_returning_edges(name: str, voters: Iterable[str], snapshot: HealthSnapshot) -> list[GatewayObservation]:
+    """Return the voters' observations of a gateway, except passing probes of an edge where no gateway has settled.
+
+    That edge has just returned, which is no reason to distrust a gateway that has settled at another edge.
+    """
+    reports = [snapshot.edge_reports.get(edge) for edge in voters]
+    seen = [_observation(report, name) for report in reports]
+    if not any(observation.settled for observation in seen):
+        return seen
+    has_settled = (report is not None and any(each.settled for each in report.gateways.values()) for report in reports)
+    return [obs for obs, counts in zip(seen, has_settled, strict=True) if counts or obs.probe != Probe.PASSING]
+
+
 def lan_is_lost(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) -> bool:
     """Whether the gateway reaches no node on the cluster LAN while other gateways confirm that the LAN works.
 
@@ -309,7 +322,8 @@ def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) 
     persistent = tuple(_persistent_reasons(report, seen, lan_lost, drained, leaving))
     if name in snapshot.unsupported:
         persistent = ((NotReady.UNSUPPORTED, "its release is too old"), *persistent)
-    not_ready = (*_transient_reasons(liveness, seen), *persistent, *((NotReady.IMPAIRED, x) for x in impairments))
+    transient = _transient_reasons(liveness, _without_returning_edges(name, voters, snapshot))
+    not_ready = (*transient, *persistent, *((NotReady.IMPAIRED, x) for x in impairments))
     forwarding = health in (Health.HEALTHY, Health.SUSPECT)
     edge_reports = {e: snapshot.edge_reports[e] for e in edge_observations if e in snapshot.edge_reports}
     return GatewayView(

@@ -226,6 +226,24 @@ def test_evidence_from_several_edges_names_each_edge_with_data() -> None:
     assert evidence["session_reason"] == "edge-2 Hold timer expired"
 
 
+SETTLING = replace(GOOD, settled=False)
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "not_ready"),
+    [
+        (report(SETTLING, SETTLING), report(GOOD), ()),
+        (report(SETTLING, DEAD), report(GOOD, DEAD), ()),
+        (report(SETTLING), report(GOOD), ("probes not settled",)),
+        (report(SETTLING, SETTLING), report(SETTLING), ("probes not settled",)),
+        (report(SETTLING, SETTLING), report(SETTLING, SETTLING), ("probes not settled",)),
+        (report(replace(SETTLING, probe="failing", missed=2), SETTLING), report(GOOD), ("probes not settled",)),
+    ],
+)
+def test_returning_edge_does_not_make_a_settled_gateway_unready(first, second, not_ready) -> None:
+    assert assess_gateway("gw-a", TWO, two_edge_snapshot(first, second)).not_ready == not_ready
+
+
 def test_isolated_edge_does_not_invalidate_lan_reports() -> None:
     reports = node(**LAN_LOST)
     assert lan_is_lost("gw-a", TWO, two_edge_snapshot(report(GOOD), report(DEAD, DEAD), node_reports=reports))
