@@ -86,4 +86,5 @@ class TierScheduler(LoadScopeScheduling):
         crashed = super().remove_node(node)
         for left in self.nodes:
             self._reschedule(left)
+            self._reschedule(left)  # a unit may be one test, and a worker starts that only once it has the next
         return crashed

@@ -265,6 +265,15 @@ def test_parallel_run_schedules_exclusive_tests_last_and_serially(suite: Path) -
 
 
 @pytest.mark.many
+def test_parallel_run_finishes_if_the_first_exclusive_file_has_one_test(suite: Path) -> None:
+    (suite / "tests/e2e").mkdir(exist_ok=True)
+    for name in ("a", "b", "c"):
+        text = "import pytest\n@pytest.mark.alone\ndef test_it(): pass\n"
+        (suite / f"tests/e2e/test_{name}.py").write_text(text)
+    assert "3 passed" in start(suite, "-n2").communicate(timeout=30)[0]
+
+
+@pytest.mark.many
 def test_parallel_run_takes_chaos_tests_in_turn_and_the_simulation_beside_them(suite: Path) -> None:
     for file in ("e2e/test_one.py", "e2e/test_two.py", "contract/test_three.py", "sim/test_four.py"):
         path = suite / "tests" / file
