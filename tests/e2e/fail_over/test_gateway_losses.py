@@ -91,7 +91,7 @@ def test_two_percent_packet_loss_causes_no_move(whole_lab: Lab, healthy: dict[st
     seen = run_fault(whole_lab, healthy, "loss", OWNER, "2", last_s=3.0)
     assert seen.states == ()
     assert 0 < seen.during.lost < 0.1 * seen.during.sent
-    assert seen.since_heal.lost <= 5  # those that were under way
+    assert seen.once_healed.lost == 0
 
 
 @pytest.mark.timed

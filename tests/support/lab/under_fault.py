@@ -37,6 +37,8 @@ class FaultOutcome:
     machine: dict[str, Any]
     during: ProbeStats
     since_heal: ProbeStats
+    once_healed: ProbeStats
+    """Like `since_heal`, without the packets that were sent while the fault was being removed."""
     floor_ms: float | None
     restless_s: float
 
@@ -108,6 +110,7 @@ def run_fault(
     healing_ns = time.monotonic_ns()
     if faults.FAULTS[name].is_persistent:
         faults.heal(lab, name, node, value)
+    healed_ns = time.monotonic_ns()
     machine = observe.wait_settled(lab, LONG_S, ends_at)
     settled_ns = time.monotonic_ns()
     prober.wait_until(prober.current_seq() + QUIET_PROBES)
@@ -121,6 +124,7 @@ def run_fault(
         machine,
         run.subrange(0, middle).counts,
         run.subrange(middle, len(run.sent_ns)).counts,
+        run.subrange(probe_index_at(run, healed_ns), len(run.sent_ns)).counts,
         None if fell_ns is None else (fell_ns - t0_ns) / 1e6,
         (settled_ns - healing_ns) / 1e9,
     )
