@@ -155,12 +155,15 @@ class KeptRules(Controller):
         self._retired = KernelState()
         """Routes and policy rules of spread pools that the loaded table may still select. Without them, a packet with
         a former owner's mark would go to the owner of shard 0."""
-        self._tables = frozenset(map(table_of, persisted.state.base.tunnels))
+        self._tunnel_list = persisted.state.base.tunnels
+        self._tables = frozenset(map(table_of, self._tunnel_list))
         """The routing tables that may have routes, at first those of an earlier process."""
         self._desired = DesiredState(tables=self._tables)
 
     def desired_state(self) -> DesiredState:
         wanted, state, ipv6 = self._wanted(), self._persisted.state, not self._tunnels.ipv6_disabled
+        if state.base.tunnels is not self._tunnel_list:
+            self._add_tables(state.base.tunnels)
         spread = spread_pools(state.fence) if wanted.shares or self._kernel.routes else {}
         # Most commands change only an epoch or a plan, which the rules do not depend on.
         shares = [(each.pool, each.command.prefixes, each.keeping, _is_returning(each)) for each in wanted.shares]
@@ -176,6 +179,14 @@ class KeptRules(Controller):
             self._tables |= self._tables_in_use()
             self._assemble()
         return self._desired
+
+    def _add_tables(self, tunnels: tuple[Tunnel, ...]) -> None:
+        """Read the tables of new tunnels too. If the saved state was lost, an earlier process may have used them."""
+        added = set(map(table_of, tunnels)).difference(map(table_of, self._tunnel_list))
+        self._tunnel_list = tunnels
+        if added:
+            self._tables |= added
+            self._assemble()
 
     def _assemble(self) -> None:
         kernel, retired = self._kernel, self._retired
