@@ -22,6 +22,8 @@ ETC = Path("/etc/bgplb")
 RUN = Path("/run/bgplb")
 DEFAULT_CONFIG_FILES = ("cli.yaml", "orchestrator.yaml", "edge-agent.yaml", "node-agent.yaml")
 """Configuration files searched, in order, for the etcd settings when --config is not given."""
+SIGNAL_CHECK_S = 0.1
+"""A signal does not end a wait if it arrives just before it or in another thread. Its handler runs after the wait."""
 
 
 def silence_grpc() -> None:
@@ -122,7 +124,7 @@ def _ignore_late_grpc_events(loop: AbstractEventLoop, context: dict[str, Any]) -
 def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine on a private event loop, leaving the caller's loop alone, whether or not it is running."""
     import asyncio
-    from concurrent.futures import Future, ThreadPoolExecutor
+    from concurrent.futures import Future, ThreadPoolExecutor, wait
 
     async def interruptible() -> T:
         task = asyncio.ensure_future(coroutine)
@@ -144,7 +146,10 @@ def run_blocking[T](coroutine: Coroutine[Any, Any, T]) -> T:
     with ThreadPoolExecutor(1) as executor:  # a thread runs only one loop at a time
         executor.submit(lambda: None).result()  # a thread whose start is interrupted would not be waited for
         try:
-            return executor.submit(run, interruptible()).result()
+            outcome = executor.submit(run, interruptible())
+            while not outcome.done():
+                wait([outcome], SIGNAL_CHECK_S)
+            return outcome.result()
         except KeyboardInterrupt, SystemExit:  # signals reach only the main thread
             interrupted.set_result(None)
             raise

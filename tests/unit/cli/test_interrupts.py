@@ -2,7 +2,6 @@
 
 import asyncio
 import json
-import os
 import signal
 from collections.abc import Iterator
 
@@ -31,7 +30,8 @@ def default_handlers() -> Iterator[None]:
 def signal_while_waiting(site: FakeSite, signum: int, monkeypatch: pytest.MonkeyPatch) -> None:
     async def sleep(_seconds: float) -> None:
         assert stored_requests(site)
-        asyncio.get_running_loop().call_soon(os.kill, os.getpid(), signum)
+        # The signal goes to the loop's own thread, so it does not wake a main thread that waits for that one.
+        asyncio.get_running_loop().call_soon(signal.raise_signal, signum)
         await asyncio.sleep(20)
         raise AssertionError("the wait was not cancelled")
 
