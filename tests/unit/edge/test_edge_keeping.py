@@ -19,7 +19,7 @@ from orchestrator.edge import keeper, kept_flows
 from orchestrator.edge.keeping import Hold, Keeping, begun_hold, following, without
 from orchestrator.edge.state import EdgeState
 from tests.support.agents.edge_world import EdgeWorld, command, die, serving
-from tests.support.agents.fakes import MAIL, WEB, make_tunnel_config
+from tests.support.agents.fakes import MAIL, PARKING, WEB, make_tunnel_config
 from tests.support.agents.flow_table import flow, flow_table
 from tests.support.waiting import eventually
 
@@ -117,6 +117,20 @@ async def test_a_tunnel_that_is_created_again_gets_its_prefixes_back(world):
         agent.runtime.wake.set()
         await eventually(lambda: world.senders(WEB[0]) == {"gw-a", "gw-b"}, "the AllowedIPs")
         assert [x.device for x in world.kernel.state.routes if x.prefix == WEB[0] and x.table != 254] == ["bgplb-g0"]
+
+
+async def test_an_agent_that_has_lost_its_state_removes_the_routes_of_former_owners(world):
+    def tables():
+        return {route.table for route in world.kernel.state.routes if route.prefix == WEB[0]}
+
+    async with serving(world):
+        before = tables()
+        await moved(world, Remaining("gw-a", 2, 1))
+        assert tables() > before
+    world.journal.save(EdgeState(PARKING))
+    async with serving(world, "gw-b", 2) as agent:
+        agent.runtime.wake.set()
+        await eventually(lambda: tables() == before, "only the owner's route is left", explain=tables)
 
 
 async def test_a_deleted_pool_keeps_nothing(world):
