@@ -5,7 +5,6 @@ from collections import deque
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import suppress
 from functools import partial
-from os.path import commonprefix
 
 import grpc
 import grpc.aio
@@ -131,7 +130,7 @@ class EtcdStore:
             if response.more:
                 start = response.kvs[-1].key + b"\0"
                 if response.count > PAGES_IN_RANGE * PAGE_KEYS:
-                    shared = bytes(commonprefix([response.kvs[0].key, response.kvs[-1].key]) or root)  # noqa: RUF071
+                    shared = _common_start(response.kvs[0].key, response.kvs[-1].key)
                     stem = max(stem, shared[:-1][: len(root) + _MAX_STEM_LENGTH], key=len)
             elif end == prefix_end(root):
                 return Snapshot(head.revision, head.cluster_id, tuple(items))
@@ -256,6 +255,13 @@ def prefix_end(prefix: bytes) -> bytes:
     """Return the etcd ``range_end`` that selects all keys starting with `prefix`. A zero byte means no upper bound."""
     stem = prefix.rstrip(b"\xff")
     return stem[:-1] + bytes([stem[-1] + 1]) if stem else b"\0"
+
+
+def _common_start(first: bytes, second: bytes) -> bytes:
+    for index, (one, other) in enumerate(zip(first, second, strict=False)):
+        if one != other:
+            return first[:index]
+    return min(first, second, key=len)
 
 
 def _first_key_suffix(ops: Sequence[Op]) -> str:
