@@ -94,6 +94,15 @@ def set_spread(lab, spread, **fields):
     wait_for_gateways(lab, spread)
 
 
+def end_remaining_connections(lab):
+    """Reset the flows that former owners keep of a pool with one shard, and return its owner."""
+    with Crowd(lab, ROUTED[0], 10) as crowd:
+        (owner,) = set(crowd.ask())
+    move = ("pool", "move", lab.topology.pool, "--to", owner, "--connections", "end", "--reason", "test")
+    lab.run_on("orch-1", lab.programs.bgplb, *move)
+    return owner
+
+
 def wait_for_gateways(lab, number):
     """Wait until this many gateways serve clients, and the status is OK."""
     sources = [str(CLIENTS[4][next(_numbers)]) for _ in range(60)]

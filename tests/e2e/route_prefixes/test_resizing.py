@@ -6,7 +6,7 @@ from bgplb_lab.demo import EDGE
 from bgplb_lab.faults import catalog as faults
 from bgplb_lab.probes import Prober
 
-from tests.e2e.route_prefixes.crowd import ROUTED, Crowd, set_spread, spread_lab, wait_ok
+from tests.e2e.route_prefixes.crowd import ROUTED, Crowd, end_remaining_connections, set_spread, spread_lab, wait_ok
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.alone, pytest.mark.lab, pytest.mark.timeout(600)]
@@ -64,8 +64,10 @@ def test_a_failover_takes_a_widened_pools_old_prefix_too(lab):
         return {line.split()[0] for line in lines if "/32" in line and "192.0.2." in line}
 
     resize(lab, 1, addresses.POOL_PREFIXES)
+    owner = end_remaining_connections(lab)
+    until(lambda: len(senders()) == 1, "the former owners' fence", 10)
     resize(lab, 1, SIZES["widened"])
-    (owner,), (tunnel,) = {gateway for _, gateway in clients(lab)}, senders()
+    (tunnel,) = senders()
     faults.inject(lab, "power-cut", owner)
     until(lambda: senders() - {tunnel}, "the failover", 30)
     assert tunnel not in senders()

@@ -21,6 +21,7 @@ from tests.e2e.route_prefixes.crowd import (
     PORT,
     ROUTED,
     Crowd,
+    end_remaining_connections,
     set_spread,
     spread_lab,
     wait_for_gateways,
@@ -168,16 +169,23 @@ def test_firewall_reloads_and_an_agent_restart_reset_no_connection(lab, connecti
     assert ask() == before
 
 
-def test_changing_the_spread_moves_only_the_last_shards_clients(lab, connections):
+def test_changing_the_spread_keeps_connections_and_moves_only_the_last_shards_clients(lab, connections):
     ask, before = connections
+    with Crowd(lab, ROUTED[0], tcp=True) as crowd:
+        sources, with_three = crowd.sources, crowd.ask()
     set_spread(lab, 2)
-    (removed,) = GATEWAYS - accepted_from(lab)
-    kept = [None if gateway == removed else gateway for gateway in before]
-    assert ask() == kept
-    set_spread(lab, 3)
-    assert ask() == kept
-    set_spread(lab, 1)
-    assert len(accepted_from(lab)) == 1
+    assert ask() == before
+    with Crowd(lab, ROUTED[0], sources=sources, tcp=True) as crowd:
+        with_two = crowd.ask()
+    (removed,) = GATEWAYS - set(with_two)
+    assert None not in with_two
+    assert {old for old, new in zip(with_three, with_two, strict=True) if old != new} == {removed}
+    for spread in (3, 1):
+        set_spread(lab, spread)
+        assert ask() == before
+    owner = end_remaining_connections(lab)
+    until(lambda: accepted_from(lab) == {owner}, "the former owners' fence", 10)
+    assert ask() == [gateway if gateway == owner else None for gateway in before]
     listing = "nft list ruleset; for v in 4 6; do ip -$v rule; ip -$v route show table all proto 77; done"
 
     def is_clean():
