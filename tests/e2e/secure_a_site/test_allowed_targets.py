@@ -29,7 +29,7 @@ def test_a_gateway_serves_only_its_allowed_targets(hosts: dict[str, Host]) -> No
     assert f"{service}:8080/tcp" in gateway.read(CONFIG)
 
     server.bgplb(f"expose 80/tcp --to {service}:8080 {HIDDEN}")
-    refused = server.ask("bgplb", "expose", "81/tcp", "--to", f"{service}:8081")
+    refused = server.ask("bgplb", "expose", "81/tcp", "--to", f"{service}:8081", HIDDEN)
     assert refused.returncode != 0
     assert "not among the gateway's allowed targets" in refused.stdout + refused.stderr
     assert "not among the gateway's allowed targets" in server.ask("bgplb", "status").stdout
