@@ -69,6 +69,5 @@ def test_a_failover_takes_a_widened_pools_old_prefix_too(lab):
     resize(lab, 1, SIZES["widened"])
     (tunnel,) = senders()
     faults.inject(lab, "power-cut", owner)
-    until(lambda: senders() - {tunnel}, "the failover", 30)
-    assert tunnel not in senders()
+    until(lambda: (found := senders()) and tunnel not in found, "the failover, which may follow a detour", 10)
     assert all(gateway for _, gateway in clients(lab))
