@@ -52,8 +52,8 @@ class FakeAgents:
     def _on_changes(self, changes: tuple[Change, ...]) -> None:
         commands: dict[str, tuple[EdgePool, int]] = {}
         for change in changes:
-            key = KEYS.parse(change.key)
-            if not isinstance(key, DesiredKey) or key.type != "pool" or key.agent not in (EDGE, *self._gateways):
+            key = KEYS.parse(change.key) if "/pool/" in change.key else None
+            if not isinstance(key, DesiredKey) or key.agent not in (EDGE, *self._gateways):
                 continue
             self._due[key.name] = None
             if key.role == "edge":
