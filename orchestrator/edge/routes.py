@@ -34,6 +34,10 @@ class _SharedNexthop:
     prefixes: set[str]
 
 
+def _steers(route: Route) -> bool:
+    return (route.metric or 0) < REVERSE_PATH_METRIC
+
+
 def _family(routes: Iterable[Route]) -> Family:
     """Return the address family of a nexthop object that all `routes` can use."""
     return "ipv6" if any(route.family == "ipv6" for route in routes) else "ipv4"
@@ -64,7 +68,7 @@ class PoolRoutes:
         """Read bgplb's routes from the kernel and return the one with the lowest metric for each prefix."""
         dump = await self._netlink.routes(self._table, ROUTE_PROTOCOL)
         if dump is not self._dump:
-            steering = (route for route in dump if (route.metric or 0) < REVERSE_PATH_METRIC)
+            steering = filter(_steers, dump)
             self._by_prefix = {r.prefix: r for r in sorted(steering, key=lambda r: r.metric or 0, reverse=True)}
             users: dict[int, list[Route]] = {}
             for route in self._by_prefix.values():
@@ -134,6 +138,12 @@ class PoolRoutes:
                 self._routed.difference_update(existing)
                 for shared in self._shared:
                     shared.prefixes.difference_update(existing)
+
+    async def remove_reverse_paths(self, prefixes: AbstractSet[str]) -> None:
+        """Delete the routes of last resort of former prefixes, which would steer part of a wider one."""
+        dump = await self._netlink.routes(self._table, ROUTE_PROTOCOL)
+        if stale := [route for route in dump if route.prefix in prefixes and not _steers(route)]:
+            await self._netlink.change_routes([DeleteRoute(route) for route in stale])
 
     async def assign_nexthops(
         self, cohorts: Iterable[AbstractSet[str]], should_yield: Callable[[], Awaitable[bool]]

@@ -164,6 +164,7 @@ class Steering:
         revocation = self.park(unplanned, links, gone=removed)
         phases = await self._switch(revocation, routes, targets, {}, links, mtu, await_revocation=True)
         if resized:
+            await routes.remove_reverse_paths(resized)
             await routes.remove(resized)
         return phases
 

@@ -6,12 +6,14 @@ from ipaddress import ip_address, ip_network
 import pytest
 
 from fsm.records import Plan
+from orchestrator.edge.routes import REVERSE_PATH_METRIC
+from orchestrator.edge.spread import ClientSpreader
 from orchestrator.edge.steering import Steering
 from tests.support.agents.edge_pools import armed
 from tests.support.agents.edge_world import command, die, serving
-from tests.support.agents.fakes import MAIL, PARKING, WEB, key_of
+from tests.support.agents.fakes import MAIL, PARKING, WEB, key_of, make_tunnel_config
 from tests.support.waiting import eventually
-from tests.unit.edge.edge_shards import apply, spread
+from tests.unit.edge.edge_shards import apply, shard, spread
 
 SERVICE, DEVICES = "192.0.2.10", {"gw-a": "bgplb-g0", "gw-b": "bgplb-g1"}
 WIDE, WIDER, NARROW, HALVES = ("192.0.2.0/25",), ("192.0.2.0/24",), ("192.0.2.0/28",), ("192.0.2.0/27", "192.0.2.32/27")
@@ -35,22 +37,22 @@ def senders(world, address=SERVICE):
     }
 
 
-def path(world):
-    """The service's interface in each routing table, and the gateways that WireGuard gives its address to."""
-    routes = sorted((match([r.prefix], SERVICE), r.table, r.device) for r in world.kernel.state.routes)
-    return {table: device for length, table, device in routes if length > 0}, senders(world)
+def path(world, address):
+    """The address's interface in each routing table, and the gateways that WireGuard gives it to."""
+    routes = sorted(world.kernel.state.routes, key=lambda route: (match([route.prefix], address), -(route.metric or 0)))
+    return {r.table: r.device for r in routes if match([r.prefix], address) > 0}, senders(world, address)
 
 
 @contextmanager
-def recorded(world):
+def recorded(world, address=SERVICE):
     """Yield a list of the different paths, sampled after each route and each peer that is written."""
-    seen = [path(world)]
+    seen = [path(world, address)]
 
     def one_by_one(write):
         async def written(*arguments):
             for each in arguments[-1]:
                 await write(*arguments[:-1], [each])
-                if (now := path(world)) != seen[-1]:
+                if (now := path(world, address)) != seen[-1]:
                     seen.append(now)
 
         return written
@@ -74,6 +76,20 @@ async def test_a_resized_pool_keeps_its_path_and_gives_up_the_other_addresses(wo
                 assert world.report().installed
                 await agent.runtime.reconcile()
         assert len(seen) == 1 and all(seen[0])
+
+
+async def test_the_routes_of_last_resort_never_steer_a_widened_ipv6_pool(world):
+    async with serving(world) as agent:
+        agent.runtime.controllers += (ClientSpreader(world.config, agent),)
+        world.deliver(base=make_tunnel_config("edge", "edge-1", ("2001:db8:2::/63",)))
+        await apply(world, ("web", command("gw-b", 2, ("2001:db8:2::/64",), spread=2)))
+        await apply(world, shard(1, "gw-b", 3))
+        await agent.runtime.reconcile()
+        assert sum(route.metric == REVERSE_PATH_METRIC for route in world.kernel.state.routes) == 1
+        with recorded(world, "2001:db8:2::10") as seen:
+            await apply(world, ("web", command("gw-b", 4, ("2001:db8:2::/63",), spread=2)))
+            await agent.runtime.reconcile()
+        assert len(seen) == 1 and set(seen[0][0].values()) == {DEVICES["gw-b"]}
 
 
 async def test_a_restarted_agent_keeps_the_old_prefix_until_the_pool_fails_over(world):
