@@ -16,7 +16,7 @@ from dataplane.errors import KernelRefused
 from dataplane.host import socket_filter
 from dataplane.host.namespace import in_namespace
 from dataplane.model import ADDRESS_HOLDER, ALIAS_PREFIX, ROUTE_PROTOCOL, TABLE_MAIN
-from dataplane.netlink.transport import NETLINK_NETFILTER, Subscription, open_socket
+from dataplane.netlink.transport import NETLINK_NETFILTER, Subscription, is_own_route_port, open_socket
 from dataplane.netlink.wire import (
     IFADDRMSG,
     IFINFOMSG,
@@ -72,6 +72,7 @@ class Removal:
 
     what: str
     by: str = ""
+    is_own: bool = False
 
 
 class RemovalMonitor:
@@ -113,7 +114,9 @@ class RemovalMonitor:
     def _handle_route(self, data: bytes) -> None:
         for kind, _flags, _sequence, body in frames(data):
             if what := self._removed_object(kind, body):
-                self._on_removal(Removal(what, _program(data)))
+                (port,) = struct.unpack_from("=I", data, 12)
+                is_own = is_own_route_port(port)
+                self._on_removal(Removal(what, "" if is_own else _program(port), is_own))
 
     def _removed_object(self, kind: int, body: bytes) -> str:
         """Return which bgplb object a netlink event reports as removed, such as "a route", or "" if none."""
@@ -158,12 +161,11 @@ def _is_needed(rule: bytes) -> bool:
     return attrs.get(_FRA_PROTOCOL) == bytes((ROUTE_PROTOCOL,)) or table == TABLE_MAIN
 
 
-def _program(message: bytes) -> str:
+def _program(port: int) -> str:
     """Return the name and pid of the process that caused a netlink event, or "" if it cannot be found.
 
     A process's first netlink socket has its pid as port id (netlink(7)).
     """
-    port = struct.unpack_from("=I", message, 12)[0]
     with suppress(OSError):
         return f"{Path(f'/proc/{port}/comm').read_text().strip()} (process {port})"
     return ""

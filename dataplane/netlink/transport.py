@@ -10,6 +10,7 @@ import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
+from weakref import WeakKeyDictionary
 
 from dataplane.errors import KernelError, KernelRefused, KernelTimeout
 from dataplane.host.namespace import in_namespace
@@ -23,6 +24,8 @@ DUMP_ATTEMPTS = 5
 _SOL_NETLINK, _ADD_MEMBERSHIP, _GET_STRICT_CHK = 270, 1, 12
 _DATAGRAM_BYTES, _REPLY_BYTES = 1 << 17, 1 << 16
 """The largest part of a dump or event, and the largest reply to any other request."""
+_route_ports = WeakKeyDictionary[socket.socket, int]()
+"""The port id of each of this process's rtnetlink sockets."""
 
 
 def open_socket(
@@ -52,7 +55,14 @@ def open_socket(
         for group in groups:
             sock.setsockopt(_SOL_NETLINK, _ADD_MEMBERSHIP, group)
         on_error.pop_all()
+    if protocol == socket.NETLINK_ROUTE:
+        _route_ports[sock] = sock.getsockname()[0]
     return sock
+
+
+def is_own_route_port(port: int) -> bool:
+    """Whether this process caused an rtnetlink event with that port id."""
+    return port in _route_ports.values()
 
 
 def kernel_error(error: OSError, op: object) -> KernelError:

@@ -251,7 +251,7 @@ class DriftRepair:
     ) -> None:
         self._source, self._restore, self._clock, self._problems, self._log = source, restore, clock, problems, log
         self._removed = asyncio.Event()
-        self._removal = Removal("")
+        self._foreign_removal: Removal | None = None
         self._consecutive_repairs = 0
         self._last_repair_s = -BACKOFF_S.first
 
@@ -264,11 +264,11 @@ class DriftRepair:
             self._source.start(self._on_removal)
             while True:
                 await self._wait_for_removal()
-                removal = self._removal
+                removal, self._foreign_removal = self._foreign_removal, None
                 self._removed.clear()
                 missing = await self._restore()
                 self._last_repair_s = self._clock.now()
-                if missing:
+                if missing and removal:  # after a removal of our own, the missing state is that of a change under way
                     self._record_repair(removal)
         except KernelRefused as error:
             self._problems.set(PROBLEM_KEY, error)
@@ -276,7 +276,8 @@ class DriftRepair:
             self._source.close()
 
     def _on_removal(self, removal: Removal) -> None:
-        self._removal = removal
+        if not removal.is_own:
+            self._foreign_removal = removal
         self._removed.set()
 
     async def _wait_for_removal(self) -> None:

@@ -6,6 +6,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 
+from dataplane.diff import DeleteRoute
 from dataplane.kernel import LinuxKernel
 from dataplane.model import Address, KernelState, Link, Route, Rule
 from dataplane.netlink.removals import Removal, RemovalMonitor
@@ -82,11 +83,18 @@ async def test_removed_kernel_object_is_reported_and_restored(harness: RemovalHa
     harness.run(*LOSSES[what])
     await eventually(lambda: harness.reported, "a removal", 30)
     assert harness.reported[0].what == what.removesuffix(" of IPv6")
+    assert not harness.reported[0].is_own
     missing = await harness.kernel.restore(DESIRED, [254, TABLE])
     assert await harness.kernel.nft.ensure(RULES) or missing
     assert await harness.state() == before
     assert harness.kernel.sysctls.read(DESIRED.sysctls) == sysctls
     assert not await harness.kernel.restore(DESIRED, [254, TABLE])
+
+
+async def test_a_route_that_this_process_deletes_is_reported_as_its_own(harness: RemovalHarness) -> None:
+    await harness.kernel.netlink.change_routes([DeleteRoute(route) for route in DESIRED.routes])
+    await eventually(lambda: len(harness.reported) == len(DESIRED.routes), "the removals", 30)
+    assert set(harness.reported) == {Removal("a route", is_own=True)}
 
 
 async def test_gateway_restores_its_routes_to_the_edge_after_a_main_table_flush(harness: RemovalHarness) -> None:

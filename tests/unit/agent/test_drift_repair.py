@@ -64,6 +64,19 @@ async def host() -> AsyncIterator[DriftingHost]:
         await task
 
 
+async def test_the_agents_own_removals_are_not_blamed_on_another_program(host: DriftingHost) -> None:
+    own = Removal("a route", is_own=True)
+    for _ in range(12):
+        host.remove(own)
+        await host.next_repair()
+    await host.clock.advance(1)
+    assert not host.logged
+    host.remove()
+    host.remove(own)
+    await host.clock.advance(1)
+    assert host.logged == ["kernel state restored: a route by ip (process 7)"]
+
+
 async def test_burst_of_kernel_removals_triggers_one_repair(host: DriftingHost) -> None:
     for _ in range(50):
         for _ in range(20):
