@@ -55,12 +55,13 @@ def _write(path: Path, content: bytes, mode: int, owner: tuple[int, int] | None,
             if stat.S_IMODE(os.fstat(descriptor).st_mode) != mode:  # a network share may refuse every chmod
                 os.fchmod(descriptor, mode)  # whatever the process's umask is
             append(descriptor, content, durable=durable)
+            os.rename(temporary, path.name, src_dir_fd=directory, dst_dir_fd=directory)
         except BaseException:
-            os.unlink(temporary, dir_fd=directory)
+            with suppress(FileNotFoundError):  # an interrupt may come after the rename
+                os.unlink(temporary, dir_fd=directory)
             raise
         finally:
             os.close(descriptor)
-        os.rename(temporary, path.name, src_dir_fd=directory, dst_dir_fd=directory)
         if durable:
             os.fsync(directory)
     finally:

@@ -116,6 +116,13 @@ def test_atomic_file_error_names_the_file(tmp_path: Path, monkeypatch: pytest.Mo
     assert not list(tmp_path.iterdir())
 
 
+def test_failed_rename_leaves_no_copy_of_the_content(tmp_path: Path) -> None:
+    (tmp_path / "key").mkdir()
+    with pytest.raises(IsADirectoryError):
+        atomic_file.write(tmp_path / "key", b"secret")
+    assert list(tmp_path.iterdir()) == [tmp_path / "key"]
+
+
 def test_daemon_exiting_on_a_full_disk_logs_the_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_args: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
