@@ -131,7 +131,10 @@ def lab() -> Iterator[Lab]:
     worker, home = topology.machines["worker-1"], topology.machines["gw-a"].ports[0].bridge
     ports = (*worker.ports, Port("und0", home, ("10.0.1.13/24",)))
     worker = replace(worker, ports=ports, routes=("default via 10.0.1.1",))
-    lab = Lab(f"podo{os.getpid()}", print, replace(topology, machines={**topology.machines, "worker-1": worker}))
+    edge = topology.machines["edge-1"]  # it also routes the home lines, or the far end would see no leak
+    edge = replace(edge, sysctls={**edge.sysctls, "net.ipv4.ip_forward": "1"})
+    machines = {**topology.machines, "edge-1": edge, "worker-1": worker}
+    lab = Lab(f"podo{os.getpid()}", print, replace(topology, machines=machines))
     with or_skip(), running_lab(lab):
         yield lab
 
