@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from itertools import cycle
 
@@ -21,6 +21,8 @@ _CATCH_UP_S = 1.0
 """How long a watch may lag behind a full read before it counts as stalled."""
 _KEYS_PER_SLICE = 10_000
 """Keys handled before yielding to the event loop: with their histories, 10,000 pools have hundreds of thousands."""
+_CHANGES_PER_SLICE = 250
+"""Changes from the watch that are delivered before yielding. A watch that has lagged gets 1,000 revisions at once."""
 _SLICE_PAUSE_S = 0.005
 
 
@@ -46,9 +48,9 @@ class Mirror:
     ) -> None:
         """A full read checks for missed watch events every ``repair_interval_s``.
 
-        With `sliced`, a large first read is delivered in several calls, in key order, before `ready` is set. If the
-        copy is large, each check reads only one of the prefixes in `parts`, because etcd delays writes during a long
-        read, and the small ones in `always`.
+        With `sliced`, a large first read is delivered in several calls, in key order, before `ready` is set. So is a
+        large response of the watch, in whole revisions. If the copy is large, each check reads only one of the prefixes
+        in `parts`, because etcd delays writes during a long read, and the small ones in `always`.
         """
         if repair_interval_s <= 0:
             raise ValueError(f"repair period {repair_interval_s} s must be positive")
@@ -158,15 +160,21 @@ class Mirror:
     async def _follow(self, start_revision: int) -> None:
         async with aclosing(self._store.watch(self._prefix, start_revision)) as stream:
             async for changes in stream:
+                *earlier, last = _whole_revisions(changes) if self._sliced else (changes,)
+                for part in earlier:
+                    self._advance(part)
+                    await self._clock.sleep(_SLICE_PAUSE_S)
                 self.confirm(self._clock.now())
-                fresh = tuple(change for change in changes if change.mod_revision > self.revision)
-                for change in fresh:
-                    if change.mod_revision > self.revision + 1:
-                        self.foreign_revision = change.mod_revision - 1
-                    self.revision = max(self.revision, change.mod_revision)
-                if fresh:
-                    self._apply(fresh)
+                self._advance(last)
         raise AssertionError(f"the watch of {self._prefix} ended without an error")
+
+    def _advance(self, changes: tuple[Change, ...]) -> None:
+        fresh = tuple(change for change in changes if change.mod_revision > self.revision)
+        for change in fresh:
+            if change.mod_revision > self.revision + 1:
+                self.foreign_revision = change.mod_revision - 1
+            self.revision = max(self.revision, change.mod_revision)
+        self._apply(fresh)
 
     async def _audit(self) -> None:
         """Periodically compare the copy, or one part of it, with etcd. Returns when the watch has stalled."""
@@ -223,6 +231,16 @@ class Mirror:
                 )
         if changes and self._on_changes is not None:
             self._on_changes(changes)
+
+
+def _whole_revisions(changes: tuple[Change, ...]) -> Iterator[tuple[Change, ...]]:
+    """Split `changes` into parts of about _CHANGES_PER_SLICE, never within a revision. There is at least one part."""
+    start = 0
+    for end in range(_CHANGES_PER_SLICE, len(changes)):
+        if end - start >= _CHANGES_PER_SLICE and changes[end].mod_revision != changes[end - 1].mod_revision:
+            yield changes[start:end]
+            start = end
+    yield changes[start:]
 
 
 def _difference(items: dict[str, KeyValue], snapshot: Snapshot) -> tuple[Change, ...]:

@@ -80,6 +80,34 @@ async def test_etcd_mirror_delivers_a_large_initial_read_in_chunks(monkeypatch: 
         harness.check()
 
 
+async def test_large_watch_response_is_delivered_in_whole_revisions_with_pauses() -> None:
+    harness, sizes = MirrorHarness(), list[int]()
+
+    class LaggingStore(FakeStore):
+        async def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...]]:
+            await harness.clock.sleep(5)
+            yield tuple(change for _, changes in harness.server.since(start_revision - 1) for change in changes)
+            await asyncio.Event().wait()
+
+    def record_changes(changes: tuple[Change, ...]) -> None:
+        sizes.append(len(changes))
+        harness.delivered += changes
+
+    harness.mirror = Mirror(LaggingStore(harness.server), P, harness.clock, 10, record_changes, sliced=True)
+    async with running(harness):
+        await harness.clock.settle()
+        for revision in range(7):
+            await harness.writer.txn([], [Put(f"{P}{revision}/{n}", b"") for n in range(100)])
+        await harness.clock.advance(5)
+        assert sizes == [300], "the heartbeat can be written now"
+        assert harness.mirror.revision == harness.delivered[-1].mod_revision
+        assert harness.mirror.age(harness.clock.now()) == pytest.approx(5), "the rest may hold agents' heartbeats"
+        await harness.clock.advance(0.1)
+        assert sizes == [300, 300, 100]
+        assert harness.mirror.age(harness.clock.now()) < 0.1
+        harness.check()
+
+
 async def test_mirror_reports_every_change_once() -> None:
     harness = MirrorHarness()
     await harness.writer.put(P + "old", b"1")
