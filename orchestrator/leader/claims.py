@@ -9,7 +9,7 @@ from orchestrator.leader.intent import IntentReconciler
 from orchestrator.leader.requests import Decision, refuse
 from orchestrator.leader.transactions import Batch
 from orchestrator.store.cache import StoreCache
-from orchestrator.store.claims import ClaimBook
+from orchestrator.store.claims import ClaimBook, bucket_of
 from orchestrator.store.schema.keys import EDGE_GATEWAY_KIND, Keys
 
 
@@ -25,7 +25,7 @@ def expire_claims(book: ClaimBook, now_ms: int) -> None:
 
 
 def end_released_claims(book: ClaimBook, cache: StoreCache) -> None:
-    """End the claims whose release has been committed. Until then, its client may withdraw the request."""
+    """Drop the claims whose release has been committed. Until then, its client may withdraw the request."""
     for request_id, owner in list(book.releases.items()):
         request = cache.requests.get(request_id)
         if request is None or request.answer:
@@ -34,15 +34,21 @@ def end_released_claims(book: ClaimBook, cache: StoreCache) -> None:
             book.put(owner, None)
 
 
-def release_claim(request: Request, book: ClaimBook, cache: StoreCache, intent: IntentReconciler) -> Decision:
+def release_claim(
+    request: Request, book: ClaimBook, cache: StoreCache, intent: IntentReconciler, keys: Keys
+) -> Decision:
     """Decide a request whose target is the owner's kind, and whose subject is its NAME or NAMESPACE.NAME."""
     kind, name = request.target or "", request.subject
     owner = f"{kind}/{name.replace('.', '/', 1)}"
     if (claim := book.vanished.get(owner)) is None:
         return refuse(f"{owner} has not vanished from the cluster; those that have: {name_list(book.vanished)}")
     if kind not in SERVING_KINDS:
+        write = Write(SpecKey(CLAIMS_KIND, bucket_of(owner)), book.bucket_without(owner))
+        if problem := cache.problems.get(keys.path(write.key)):
+            return refuse(f"the record of {owner} is unreadable: {problem}")
         book.releases[request.id] = owner
-        return Decision(True, f"{owner} no longer claims {claim.gateway or name_list(claim.addresses)}")
+        answer = f"{owner} no longer claims {claim.gateway or name_list(claim.addresses)}"
+        return Decision(True, answer, writes=(write,))
     pools = [pool.name for pool in cache.pool_specs().values() if pool.gateway_ref == name and not pool.deleted]
     if kind == EDGE_GATEWAY_KIND and pools:
         return refuse(f"{owner} still has pools; first delete or release {name_list(pools)}")

@@ -18,7 +18,7 @@ from fsm.types import END_CONNECTIONS_VERB, HANDOVER_VERB, PING_VERB
 from orchestrator.leader import deleted_pools, egress
 from orchestrator.leader.address_lists import GatewayFilters, ListDistributor
 from orchestrator.leader.backlog import Backoff
-from orchestrator.leader.claims import end_released_claims, expire_claims, release_claim
+from orchestrator.leader.claims import expire_claims, release_claim
 from orchestrator.leader.epochs import last_epoch
 from orchestrator.leader.intent import (
     IntentReconciler,
@@ -150,12 +150,12 @@ class Housekeeping:
         subjects: set[str] = set()
         counter = last_epoch(self._cache)
         self.expiry.retain(self._cache.requests)
-        end_released_claims(self._claims, self._cache)
         for request in sorted((x for x in self._cache.requests.values() if not x.answer), key=lambda r: r.at_ms):
             key = self._keys.request(request.id)
             revision = self._cache.mod_revision(key)
             self.expiry.observe(request, revision, now)
-            subject = CONFIRM_VERB if request.verb == CONFIRM_VERB else pool_name(request.subject)  # these share a key
+            may_share_key = request.verb in (CONFIRM_VERB, RELEASE_VERB)
+            subject = request.verb if may_share_key else pool_name(request.subject)
             ending = EndConnections(request, self._cache, views) if request.verb == END_CONNECTIONS_VERB else None
             affected = {subject, *(pool_name(each.name) for each in (ending.records if ending else ()))}
             if subjects & affected or len(subjects) >= REQUEST_BATCH_SIZE:
@@ -201,7 +201,7 @@ class Housekeeping:
 
     def _decide(self, request: Request, views: Mapping[MachineId, PoolView]) -> Decision:
         if request.verb == RELEASE_VERB:
-            return release_claim(request, self._claims, self._cache, self._intent)
+            return release_claim(request, self._claims, self._cache, self._intent, self._keys)
         return decide(request, self._cache, views)
 
     def _execute(
@@ -215,7 +215,7 @@ class Housekeeping:
             batch, counter = self._reconciler.reconcile(pool, view, now, counter, decision.event, decision.record)
             if batch is None:
                 decision = refuse(f"pool {request.subject}: nothing to do")
-        no_effect = decision.accepted and not (decision.has_effect or request.id in self._claims.releases)
+        no_effect = decision.accepted and not decision.has_effect
         answer = _reply_write(replace(request, no_effect=no_effect), decision.answer, decision.accepted)
         body = batch or Batch(())
         if decision.more:

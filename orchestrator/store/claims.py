@@ -68,6 +68,11 @@ class ClaimBook:
         self._dirty.add(name)
         self._on_change()
 
+    def bucket_without(self, owner: str) -> ClaimBucket | None:
+        """Return the owner's bucket as it is to be stored once its claim has ended; None if that leaves it empty."""
+        others = {other: claim for other, claim in self._buckets[bucket_of(owner)].items() if other != owner}
+        return ClaimBucket(others) if others else None
+
     def unsaved(self, stored: Mapping[str, ClaimBucket]) -> Iterator[tuple[str, ClaimBucket | None]]:
         """Yield the edited buckets that differ from `stored`, with None for an empty one."""
         for name in sorted(self._dirty):

@@ -10,12 +10,13 @@ from dataplane.sync.log_files import LogWriter, log_files
 from fsm.keys import RequestKey, SpecKey
 from fsm.pool.effects import Write
 from fsm.records import Request
-from fsm.records.claims import RETENTION_MS, Claim
+from fsm.records.claims import CLAIMS_KIND, RETENTION_MS, Claim
 from orchestrator.dns.providers import DnsError
 from orchestrator.dns.providers.hosted import HostedClient, Record
 from orchestrator.leader.claims import end_released_claims, expire_claims, release_claim
 from orchestrator.leader.housekeeping import PRUNE_BATCH_SIZE, Housekeeping
-from orchestrator.store.claims import ClaimBook
+from orchestrator.store.claims import ClaimBook, bucket_of
+from tests.support.leader.model import KEYS
 from tests.unit.destructive.host import write
 
 VANISHED = Claim(("192.0.2.1",), vanished_ms=1)
@@ -56,15 +57,22 @@ def test_only_the_claim_of_a_vanished_object_that_serves_nothing_expires():
     assert book.get("Service/ns/a") is None
 
 
-def release(book, kind, name, *, pools=(), missing=(), by="admin"):
+def release(book, kind, name, *, pools=(), missing=(), by="admin", problems=()):
     def prune(given, *, cause):
         assert (given, cause) == (cache, f"released by {by or 'unknown'}: lost")
         return [deletion(*each) for each in missing]
 
     specs = {name: SimpleNamespace(name=name, gateway_ref=group, deleted=gone) for name, group, gone in pools}
-    cache = SimpleNamespace(pool_specs=lambda: specs)
+    cache = SimpleNamespace(pool_specs=lambda: specs, problems=dict(problems))
     request = Request("1", "claim-release", name, kind, "lost", by)
-    return release_claim(request, book, cache, SimpleNamespace(prune=prune))
+    return release_claim(request, book, cache, SimpleNamespace(prune=prune), KEYS)
+
+
+def test_a_release_leaves_an_unreadable_bucket_alone():
+    (book := ClaimBook()).put("Service/ns/a", VANISHED)
+    decision = release(book, "Service", "ns.a", problems={KEYS.spec(CLAIMS_KIND, bucket_of("Service/ns/a")): "newer"})
+    assert (decision.accepted, decision.writes, book.releases) == (False, (), {})
+    assert decision.answer == "the record of Service/ns/a is unreadable: newer"
 
 
 @pytest.mark.parametrize("claim", [None, Claim(("192.0.2.1",)), VANISHED])
@@ -74,7 +82,8 @@ def test_only_a_vanished_objects_claim_is_released_and_only_once_that_is_committ
     book.put("Service/ns/other", VANISHED)
     book.put(owner, claim)
     decision = release(book, "Service", "ns.a.b.c")
-    assert (decision.accepted, decision.writes) == (claim is VANISHED, ())
+    assert decision.accepted == (claim is VANISHED)
+    assert decision.writes == (Write(SpecKey(CLAIMS_KIND, bucket_of(owner)), None),) * decision.accepted
     assert decision.answer.endswith("claims 192.0.2.1" if decision.accepted else "Service/ns/other")
     request = SimpleNamespace(answer="text" * (fate != "pending"), accepted=fate == "committed")
     end_released_claims(book, SimpleNamespace(requests={} if fate == "withdrawn" else {"1": request}))

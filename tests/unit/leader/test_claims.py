@@ -1,6 +1,7 @@
 """The leader stores, expires and releases claims, and adopts remembered assignments."""
 
 from dataclasses import replace
+from itertools import count, islice
 
 import pytest
 
@@ -24,6 +25,24 @@ async def test_only_a_vanished_service_can_be_released(vanished):
     assert site.read(BUCKET, ClaimBucket).claims == {SHOP: claim}
     assert (await site.request(RELEASE_VERB, "shops.shop", "Service")).accepted == vanished
     assert (BUCKET in site.server.items) != vanished
+
+
+@pytest.mark.parametrize("is_stored", [True, False])
+async def test_each_release_is_stored_with_its_answer(is_stored):
+    site = await active(MAIL)
+    names = (f"shop-{number}" for number in count())
+    *released, kept = islice((name for name in names if bucket_of(f"Service/shops/{name}") == bucket_of(SHOP)), 3)
+    for name in (*released, kept):
+        site.replica.loop.claims.put(f"Service/shops/{name}", LOST)
+    if is_stored:
+        await site.round(site.replica)
+    requests = {name: site.submit(RELEASE_VERB, f"shops.{name}", "Service") for name in released}
+    for _ in range(3):
+        site.replica.sync()
+        await site.replica.loop.run_pass()
+        waiting = [name for name, request in requests.items() if not site.answer(request).accepted]
+        assert set(site.read(BUCKET, ClaimBucket).claims) == {f"Service/shops/{name}" for name in (*waiting, kept)}
+    assert list(site.replica.loop.claims.vanished) == [f"Service/shops/{kept}"]
 
 
 async def test_a_release_deletes_one_pool_and_only_while_the_cluster_lacks_it():
