@@ -50,20 +50,21 @@ for v in 4 6; do ip -$v rule; ip -$v route show table all proto 77; done
 sysctl -a -r 'forward|rp_filter|accept_ra$|arp_announce'; cat /etc/ufw/*.rules
 find /etc /run /var/lib -name containers -prune -o -name '*bgplb*' -print; pgrep -l 'bird|wireguard|bgplb' || true"""
 COUNT_LOSS = """
-import contextlib, select, socket, sys
-sock, sent, answered = socket.socket(type=socket.SOCK_DGRAM), 0, set()
+import contextlib, datetime, select, socket, sys
+sock, sent, answered = socket.socket(type=socket.SOCK_DGRAM), [], set()
 sock.connect((sys.argv[1], 7))
 def receive(timeout):
-    while len(answered) < sent and select.select([sock], [], [], timeout)[0]:
+    while len(answered) < len(sent) and select.select([sock], [], [], timeout)[0]:
         with contextlib.suppress(OSError):
-            answered.add(sock.recv(20))
+            answered.add(sock.recv(99))
 print(flush=True)
 while not select.select([sys.stdin], [], [], 0.01)[0]:
+    sent.append(datetime.datetime.now().isoformat().encode())
     with contextlib.suppress(OSError):
-        sock.send(b"%d" % (sent := sent + 1))
+        sock.send(sent[-1])
     receive(0)
 receive(3)
-print(sent, len(answered))
+print(len(sent), *(each.decode() for each in sent if each not in answered))
 """
 
 
@@ -119,9 +120,9 @@ class PodmanSite(QuickStart):
         with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as prober:
             prober.stdout.readline()
             yield
-            sent, answered = map(int, prober.communicate(timeout=20)[0].split())
-        print(f"{answered} of {sent} probes answered")
-        assert answered == sent > 100
+            sent, *lost_at = prober.communicate(timeout=20)[0].decode().split()
+        assert int(sent) > 100
+        assert not lost_at, f"{len(lost_at)} of {sent} probes were lost, at {lost_at[:20]}"
 
 
 @pytest.fixture(scope="module")
