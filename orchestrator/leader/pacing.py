@@ -10,7 +10,7 @@ from orchestrator.leader.transactions import Batch
 from orchestrator.store.cache import Job, StoreCache
 from orchestrator.tasks.idle import Pace
 from orchestrator.tasks.periodic import IDLE_TICK_S, Periodic
-from orchestrator.tasks.tasks import wait_for_event
+from orchestrator.tasks.tasks import let_others_run, wait_for_event
 
 ALL_WORK = frozenset({Job.CONFIG, Job.REQUESTS, Job.ALL_POOLS})
 RESYNC = frozenset({Job.CONFIG, Job.REQUESTS, Job.PERIODIC})
@@ -106,7 +106,7 @@ class Pacer:
     async def let_others_run(self) -> None:
         """Yield to the event loop in the middle of long work."""
         self.progress += 1
-        await self._clock.sleep(0)
+        await let_others_run()
 
     def decode_some(self) -> None:
         """Decode up to MAX_SYNC_DECODES of the watch events that were deferred while this replica was a follower."""

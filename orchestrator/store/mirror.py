@@ -9,7 +9,7 @@ from itertools import cycle
 from fsm.ports import Clock
 from orchestrator.store.port import Change, Compacted, KeyValue, Snapshot, Store, StoreChanged, Unavailable
 from orchestrator.tasks.idle import IDLE_REREAD_S, Pace
-from orchestrator.tasks.tasks import run_until_first_exit
+from orchestrator.tasks.tasks import let_others_run, run_until_first_exit
 
 _RETRY_S = 0.2
 """Retry delay after a failed read."""
@@ -163,7 +163,7 @@ class Mirror:
                 *earlier, last = _whole_revisions(changes) if self._sliced else (changes,)
                 for part in earlier:
                     self._advance(part)
-                    await self._clock.sleep(_SLICE_PAUSE_S)
+                    await let_others_run()
                 self.confirm(self._clock.now())
                 self._advance(last)
         raise AssertionError(f"the watch of {self._prefix} ended without an error")

@@ -3,6 +3,17 @@
 import asyncio
 from collections.abc import Coroutine, Mapping
 
+_TURNS_PER_REQUEST = 10
+
+
+async def let_others_run() -> None:
+    """Pause long work for as many turns of the event loop as a request to etcd needs, such as a heartbeat.
+
+    With a single turn, each step of that request would wait for another slice of the work.
+    """
+    for _ in range(_TURNS_PER_REQUEST):
+        await asyncio.sleep(0)
+
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:
     """Wait until `event` is set, and return False on a timeout. Unlike `asyncio.wait_for`, this starts no task."""

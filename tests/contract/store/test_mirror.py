@@ -81,7 +81,7 @@ async def test_etcd_mirror_delivers_a_large_initial_read_in_chunks(monkeypatch: 
 
 
 async def test_large_watch_response_is_delivered_in_whole_revisions_with_pauses() -> None:
-    harness, sizes = MirrorHarness(), list[int]()
+    harness, sizes, first_part = MirrorHarness(), list[int](), asyncio.Event()
 
     class LaggingStore(FakeStore):
         async def watch(self, prefix: str, start_revision: int) -> AsyncGenerator[tuple[Change, ...]]:
@@ -91,6 +91,7 @@ async def test_large_watch_response_is_delivered_in_whole_revisions_with_pauses(
 
     def record_changes(changes: tuple[Change, ...]) -> None:
         sizes.append(len(changes))
+        first_part.set()
         harness.delivered += changes
 
     harness.mirror = Mirror(LaggingStore(harness.server), P, harness.clock, 10, record_changes, sliced=True)
@@ -98,13 +99,16 @@ async def test_large_watch_response_is_delivered_in_whole_revisions_with_pauses(
         await harness.clock.settle()
         for revision in range(7):
             await harness.writer.txn([], [Put(f"{P}{revision}/{n}", b"") for n in range(100)])
-        await harness.clock.advance(5)
-        assert sizes == [300], "the heartbeat can be written now"
+        advancing = asyncio.create_task(harness.clock.advance(5))
+        await first_part.wait()
+        for _ in range(7):  # the turns that a heartbeat takes
+            await asyncio.sleep(0)
+        assert sizes == [300]
         assert harness.mirror.revision == harness.delivered[-1].mod_revision
         assert harness.mirror.age(harness.clock.now()) == pytest.approx(5), "the rest may hold agents' heartbeats"
-        await harness.clock.advance(0.1)
+        await advancing
         assert sizes == [300, 300, 100]
-        assert harness.mirror.age(harness.clock.now()) < 0.1
+        assert harness.mirror.age(harness.clock.now()) == 0
         harness.check()
 
 
