@@ -55,8 +55,11 @@ def site(tmp_path_factory):
         yield made
 
 
-def test_expose_right_after_join_sends_no_message(site):
-    assert site.titles() == []
+def test_expose_right_after_join_reports_nothing_but_the_hosts_step(site):
+    """The port serves nobody until that step is taken, so a user who is slow hears of it, and of its end."""
+    reasons = [reason for each in site.web.at("/hook") for reason in each.json["reasons"]]
+    assert [reason for reason in reasons if not reason.endswith("its route is not confirmed")] == []
+    assert len(site.titles()) == 2 * len(reasons)
 
 
 @pytest.mark.parametrize("clean", [True, False], ids=["shutdown", "power cut"])
