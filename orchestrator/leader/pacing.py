@@ -106,7 +106,7 @@ class Pacer:
     async def let_others_run(self) -> None:
         """Yield to the event loop in the middle of long work."""
         self.progress += 1
-        await let_others_run()
+        await let_others_run(self._clock)
 
     def decode_some(self) -> None:
         """Decode up to MAX_SYNC_DECODES of the watch events that were deferred while this replica was a follower."""

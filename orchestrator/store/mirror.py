@@ -163,7 +163,7 @@ class Mirror:
                 *earlier, last = _whole_revisions(changes) if self._sliced else (changes,)
                 for part in earlier:
                     self._advance(part)
-                    await let_others_run()
+                    await let_others_run(self._clock)
                 self.confirm(self._clock.now())
                 self._advance(last)
         raise AssertionError(f"the watch of {self._prefix} ended without an error")

@@ -3,16 +3,18 @@
 import asyncio
 from collections.abc import Coroutine, Mapping
 
-_TURNS_PER_REQUEST = 10
+from fsm.ports import Clock
+
+TURNS_PER_REQUEST = 10
 
 
-async def let_others_run() -> None:
+async def let_others_run(clock: Clock) -> None:
     """Pause long work for as many turns of the event loop as a request to etcd needs, such as a heartbeat.
 
     With a single turn, each step of that request would wait for another slice of the work.
     """
-    for _ in range(_TURNS_PER_REQUEST):
-        await asyncio.sleep(0)
+    for _ in range(TURNS_PER_REQUEST):
+        await clock.sleep(0)
 
 
 async def wait_for_event(event: asyncio.Event, timeout_s: float | None) -> bool:

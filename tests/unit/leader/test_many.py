@@ -15,6 +15,7 @@ from orchestrator.leader.pacing import DECODED_PER_YIELD
 from orchestrator.store import cache
 from orchestrator.store.port import MAX_TXN_OPS, Guard, Op, Put, TxnResult
 from orchestrator.store.schema.admission import admit
+from orchestrator.tasks.tasks import TURNS_PER_REQUEST
 from tests.support.etcd.fake import FakeEtcd, FakeStore
 from tests.support.leader.model import KEYS, Replica, World, group, pool
 
@@ -301,8 +302,8 @@ async def test_leader_pass_without_commits_yields_to_the_event_loop(monkeypatch:
     leader.reconcile_all()
     assert await leader.loop.run_pass()
     assert store.written == []
-    assert made == [0.0] * (MANY // POOLS_PER_YIELD)
-    assert leader.loop.pacer.progress - before == len(made), "a long turn must not look like a loop that hangs"
+    assert made == [0.0] * TURNS_PER_REQUEST * (yields := MANY // POOLS_PER_YIELD)
+    assert leader.loop.pacer.progress - before == yields, "a long turn must not look like a loop that hangs"
 
 
 async def test_new_leader_decodes_its_backlog_in_batches(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -323,7 +324,7 @@ async def test_new_leader_decodes_its_backlog_in_batches(monkeypatch: pytest.Mon
     made = pauses(world, monkeypatch, meanwhile)
     follower.offer(group(), *POOLS)
     await follower.loop.run_pass()
-    assert len(made) >= waiting // DECODED_PER_YIELD
+    assert len(made) // TURNS_PER_REQUEST >= waiting // DECODED_PER_YIELD
     assert follower.cache.pools.keys() == {p.name for p in POOLS}
     assert follower.cache.pool_reports["node", "gw-a", MachineId("pool", name)] == changed, (
         "no older word replaced what came meanwhile"

@@ -144,6 +144,8 @@ async def test_leader_evaluates_the_next_batch_of_pools_while_the_previous_one_c
 
     async def txn(guards: Sequence[Guard], ops: Sequence[Op]) -> TxnResult:
         if any(isinstance(op, Put) and op.key.startswith(KEYS.machines_prefix) for op in ops):
+            for _ in range(100):  # etcd is slower than the next batch
+                await asyncio.sleep(0)
             ahead.append(len(counted))
             store.reachable = not fails
         return await real(guards, ops)
