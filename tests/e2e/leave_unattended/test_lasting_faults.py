@@ -25,6 +25,8 @@ def site(tmp_path_factory):
         site.enter(SERVER, f"bgplb notify add {site.web.url}/hook")
         site.enter(SERVER, f"bgplb notify add --heartbeat --interval 10 {site.web.url}/ok")
         site.enter(SERVER, f"bgplb expose 25565/tcp --to {GAME}:443 {HIDDEN} --label game", ExitCode.CHECK_FAILED)
+        # As with the kernel's WireGuard, the tunnels stay. A new wireguard-go needs consent, and has its own test.
+        site.on_each(GATEWAYS, "cp /usr/lib/bgplb/libexec/wireguard-go /usr/local/bin")
         site.install_packages()
         site.active, site.off = sorted(GATEWAYS, key=site.owner().__ne__)
         site.power_off(site.off)
