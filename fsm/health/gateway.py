@@ -118,8 +118,9 @@ class GatewayView:
     """The CNI plugin that serves its Services instead of kube-proxy, if any."""
     on_backup_backend: bool = False
     """In a pool's view: it would send new connections to the pool's backup backend."""
+    goes_down: bool = False
     ends_connections: bool = False
-    """As in `NodeReport`."""
+    """Both as in `NodeReport`."""
 
     @property
     def unsupported(self) -> bool:
@@ -333,6 +334,7 @@ def assess_gateway(name: str, group: EdgeGatewaySpec, snapshot: HealthSnapshot) 
         drained=drained,
         drain_reason=drain_reason,
         leaving=leaving,
+        goes_down=bool(report and report.goes_down),
         ends_connections=bool(report and report.ends_connections),
         reachable=bool(seen) and not (lan_lost or unconfigured) and all(is_reachable(obs) for obs in seen),
         heartbeat_fresh=liveness.heartbeat is Heartbeat.FRESH,

@@ -115,7 +115,12 @@ def leaving(event: Event, gateways: Iterable[str | None], view: PoolView, target
         return event
     names = [name for name in dict.fromkeys(gateways) if name and name != target and not _failure(name, view)]
     names, limit_s = names[:MAX_FORMER_OWNERS], view.group.connection_drain_s
-    former = tuple(Finishing(name, 0, limit_s, keeps_all=_nothing_follows(name, target, view)) for name in names)
+    # UDP loses nothing if it follows the switch, but a round trip's datagrams if it stays until the fence.
+    going_down = {name for name in names if name in view.gateways and view.gateways[name].goes_down}
+    former = tuple(
+        Finishing(name, 0, limit_s, keeps_all=_nothing_follows(name, target, view), keeps_udp=name not in going_down)
+        for name in names
+    )
     cause = f"{event.cause}; open connections stay on {', '.join(names)}"
     return replace(event, cause=cause, former=former) if former else event
 

@@ -326,8 +326,10 @@ class NodeReport:
     edges: Checked[EdgeView] | None = None
     """None with one edge, and from versions that do not report it."""
     lan: Checked[LanEvidence] | None = None
+    goes_down: bool = False
+    """It is `leaving`, and its tunnels end within seconds."""
     ends_connections: bool = False
-    """It is `leaving`, and its tunnels are about to end: the connections that remain with it are to be reset."""
+    """It `goes_down`, and the time for short requests is over: the connections that remain with it are to be reset."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -115,7 +115,7 @@ class GatewayPoolController(Controller):
         )
         self._services = ServiceChecks(self._clock, responder.name, self._on_service_change, self.check_context)
         self.reports = PoolReports(runtime, self._pools, self._services)
-        self._leaving = self._ends_connections = False
+        self._leaving = self._goes_down = self._ends_connections = False
         self._handover: StandbyAnswer | None = None
         self._announcer = Announcer(runtime, self._pools, self._report_pools)
         self.tunnels = Tunnels(runtime, config, wireguard, self.persisted)
@@ -230,7 +230,7 @@ class GatewayPoolController(Controller):
 
         If it `goes_down` afterwards, the connections that remain with it are ended within that time too.
         """
-        self._leaving = True
+        self._leaving, self._goes_down = True, goes_down
         self.report()
         acknowledge_by_s = self._clock.now() + ACKNOWLEDGE_TIMEOUT_S
         with suppress(TimeoutError):
@@ -418,7 +418,7 @@ class GatewayPoolController(Controller):
         report = node_report(
             self.runtime, self.lan.probe, targets, configured, silent, leaving=self._leaving, handshakes_s=handshakes_s
         )
-        self.runtime.publish(replace(report, ends_connections=self._ends_connections))
+        self.runtime.publish(replace(report, goes_down=self._goes_down, ends_connections=self._ends_connections))
 
     def _report_pools(self, pools: dict[str, NodePool], applied: Applied | None, error: str) -> None:
         self.reports.publish(pools, applied, error, self._preconditions, node_state.prefixes(self.state.pools))

@@ -462,6 +462,7 @@ async def test_gateway_that_goes_down_ends_the_connections_that_do_not_finish(
     async with gateway(world, announce=False) as agent:
         leaving = asyncio.create_task(agent.drain(goes_down=True))
         await eventually(lambda: (r := world.agent_report()) is not None and r.leaving, "it says so")
+        assert world.agent_report().goes_down
         answer(finishing=True)
         await asyncio.sleep(0.1)
         await eventually(lambda: asks_to_end() != short, "the request")

@@ -63,6 +63,15 @@ async def test_gateway_that_shuts_down_keeps_its_connections_until_it_asks_to_en
     assert any(entry.cause.endswith("10 reset; the gateway shuts down") for entry in world.history())
 
 
+@pytest.mark.parametrize("goes_down", [True, False])
+async def test_udp_follows_the_move_from_a_gateway_that_goes_down(goes_down):
+    world, leader = await settled_on_gw_a(WEB)
+    world.edges["edge-1"].connections["web"] = 10
+    world.lan["gw-a"] = NodeReport("i-gw-a", True, leaving=True, goes_down=goes_down)
+    await world.round(leader, ticks=8)
+    assert [(each.gateway, each.keeps_udp) for each in world.machine().finishing] == [("gw-a", not goes_down)]
+
+
 async def test_drain_of_the_only_gateway_is_refused():
     world, leader = await settled(group("gw-a"), WEB, world=World(("gw-a",)))
     answer = await request(world, leader, "gateway-drain", "gw-a")
