@@ -123,6 +123,17 @@ def test_failed_rename_leaves_no_copy_of_the_content(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == [tmp_path / "key"]
 
 
+def test_interrupt_after_the_rename_stays_an_interrupt(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    def interrupted(*names: str, **folders: int) -> None:
+        os.replace(*names, **folders)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("os.rename", interrupted)
+    with pytest.raises(KeyboardInterrupt):
+        atomic_file.write(tmp_path / "a", b"x")
+    assert (tmp_path / "a").read_bytes() == b"x"
+
+
 def test_daemon_exiting_on_a_full_disk_logs_the_cause(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     def full(*_args: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")

@@ -68,6 +68,15 @@ def release(book, kind, name, *, pools=(), missing=(), by="admin", problems=()):
     return release_claim(request, book, cache, SimpleNamespace(prune=prune), KEYS)
 
 
+def test_a_release_keeps_the_other_claims_of_its_bucket():
+    book, bucket = ClaimBook(), bucket_of("Service/ns/a")
+    neighbour = next(owner for number in range(9999) if bucket_of(owner := f"Service/ns/{number}") == bucket)
+    for owner in ("Service/ns/a", neighbour):
+        book.put(owner, VANISHED)
+    (stored,) = release(book, "Service", "ns.a").writes
+    assert stored.value.claims == {neighbour: VANISHED}
+
+
 def test_a_release_leaves_an_unreadable_bucket_alone():
     (book := ClaimBook()).put("Service/ns/a", VANISHED)
     decision = release(book, "Service", "ns.a", problems={KEYS.spec(CLAIMS_KIND, bucket_of("Service/ns/a")): "newer"})
