@@ -57,7 +57,7 @@ def site(tmp_path_factory):
 
 def test_expose_right_after_join_reports_nothing_but_the_hosts_step(site):
     """The port serves nobody until that step is taken, so a user who is slow hears of it, and of its end."""
-    reasons = [reason for each in site.web.at("/hook") for reason in each.json["reasons"]]
+    reasons = [reason for each in site.web.events("/hook") for reason in each["reasons"]]
     assert [reason for reason in reasons if not reason.endswith("its route is not confirmed")] == []
     assert len(site.titles()) == 2 * len(reasons)
 
