@@ -23,7 +23,6 @@ _KEYS_PER_SLICE = 10_000
 """Keys handled before yielding to the event loop: with their histories, 10,000 pools have hundreds of thousands."""
 _CHANGES_PER_SLICE = 250
 """Changes from the watch that are delivered before yielding. A watch that has lagged gets 1,000 revisions at once."""
-_SLICE_PAUSE_S = 0.005
 
 
 class Mirror:
@@ -154,7 +153,7 @@ class Mirror:
         """Yield `items` in parts, and let other tasks run in between, above all the heartbeat."""
         for start in range(0, len(items), _KEYS_PER_SLICE):
             if start:
-                await self._clock.sleep(_SLICE_PAUSE_S)
+                await let_others_run(self._clock)
             yield items[start : start + _KEYS_PER_SLICE]
 
     async def _follow(self, start_revision: int) -> None:

@@ -18,6 +18,7 @@ from fsm.ports import Clock
 from orchestrator.kube.api.client import Api, ApiError, ErrorBody, TooLarge
 from orchestrator.kube.api.resources import BasicMetadata, Resource
 from orchestrator.tasks.main_loops import main_loop
+from orchestrator.tasks.tasks import let_others_run
 
 PAGE_SIZE = 250
 """Objects per list page. Decoding a page blocks the event loop for a few milliseconds."""
@@ -204,7 +205,7 @@ class Informer[T: HasMetadata]:
             if old.get(key) != (new := self.objects.get(key)):  # a write may have updated it since the list
                 self._on_change(old.get(key), new)
             if count % NOTIFY_BATCH_SIZE == NOTIFY_BATCH_SIZE - 1:
-                await self._clock.sleep(0)
+                await let_others_run(self._clock)
         self.synced, self.replacing = True, False
         self.replacements += 1
 
