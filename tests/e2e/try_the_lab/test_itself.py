@@ -191,8 +191,9 @@ def test_lab_init_reaps_orphan_processes(lab: Lab) -> None:
 
 def test_lab_logs_a_missing_service_program(lab: Lab) -> None:
     absent = {"name": "absent", "argv": ["no-such-program"], "restart_after_s": None}
-    assert lab.command("client", {"cmd": "add", "service": absent})["exit_status"] == 127
-    assert "no-such-program failed to start" in (lab.log_folder("client") / "absent.log").read_text()
+    lab.command("client", {"cmd": "add", "service": absent})
+    assert control.wait_for("the service to end", lambda: service(lab, "client", "absent")["exit_status"], 10.0) == 127
+    assert "no-such-program: No such file or directory" in (lab.log_folder("client") / "absent.log").read_text()
 
 
 def test_lab_rejects_unknown_commands_hosts_and_fault_targets(lab: Lab) -> None:
