@@ -15,6 +15,7 @@ from bgplb_lab.errors import LabError
 from bgplb_lab.etcdctl import etcdctl
 from bgplb_lab.lab import Lab
 
+from orchestrator.client import requests
 from orchestrator.store.schema.keys import Keys
 
 MAX_GROWTH = 1.05
@@ -96,9 +97,10 @@ def _allowed_ips(lab: Lab, host: str) -> frozenset[str]:
 
 
 def leases(lab: Lab) -> int:
-    """Count etcd's leases."""
-    lines = etcdctl(lab, "lease", "list").splitlines()
-    return sum(1 for line in lines if re.fullmatch(r"[0-9a-f]{8,}", line.strip()))
+    """Count etcd's leases, except those of recent requests, which nobody renews."""
+    ids = re.findall(r"^[0-9a-f]{8,}$", etcdctl(lab, "lease", "list"), re.MULTILINE)
+    granted = [re.search(r"granted with TTL\((\d+)s\)", etcdctl(lab, "lease", "timetolive", each)) for each in ids]
+    return sum(1 for ttl in granted if ttl and int(ttl[1]) != requests.LEASE_TTL_S)
 
 
 def descriptors(processes: Mapping[str, int]) -> dict[str, int]:
