@@ -62,16 +62,17 @@ async def running(harness: MirrorHarness) -> AsyncIterator[asyncio.Task[None]]:
 
 async def test_etcd_mirror_delivers_a_large_initial_read_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(mirror_module, "_KEYS_PER_SLICE", 4)
-    harness, calls = MirrorHarness(), list[tuple[int, bool]]()
+    harness, calls, first_part = MirrorHarness(), list[tuple[int, bool]](), asyncio.Event()
 
     def record_changes(changes: tuple[Change, ...]) -> None:
         calls.append((len(changes), harness.mirror.ready.is_set()))
         harness.delivered += changes
+        first_part.set()
 
     harness.mirror = Mirror(harness.watched, P, harness.clock, 10, record_changes, sliced=True)
     await harness.writer.txn([], [Put(f"{P}{n}", b"") for n in range(10)])
     async with running(harness):
-        await harness.clock.settle()
+        await first_part.wait()
         assert calls == [(4, False)], "other tasks run now"
         await harness.writer.delete(f"{P}9")
         await harness.clock.advance(25)
