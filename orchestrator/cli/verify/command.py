@@ -150,9 +150,9 @@ def failover(
     On an edge, as root, an exposed TCP port needs no --connect. The connections come from a temporary network namespace
     and pass the edge's firewall as if they had arrived on its uplink. On a gateway the test is partial.
 
-    With --unplanned the active gateway drops all tunnel traffic for 5 seconds, as in a power cut. With the profile
-    `fast`, clients wait about 150 ms. The command first names the connections that this resets. The gateway recovers
-    by itself, even if this command dies. The test is refused if a pool of that gateway has no standby.
+    With --unplanned the active gateway drops all tunnel traffic for 5 seconds, as in a power cut. The command first
+    names the connections that this resets. The gateway recovers by itself, even if this command dies. The test is
+    refused if a pool of that gateway has no standby.
 
     The pool returns to its first owner, even after Ctrl-C. Exit code 1 if a step was too slow, lost too much or
     got no answer.
