@@ -6,6 +6,7 @@ import subprocess
 import sys
 import tarfile
 from contextlib import closing
+from pathlib import Path
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -41,6 +42,9 @@ def release(tmp_path_factory):
     need("rpmbuild", "createrepo_c")
     clone, home = tmp_path_factory.mktemp("clone"), tmp_path_factory.mktemp("gpg")
     subprocess.run(["git", "clone", "--quiet", REPOSITORY, clone], check=True)
+    (clone / ".venv").mkdir()  # as after `make venv`; Git would not ignore a link
+    for each in Path(sys.prefix).iterdir():
+        (clone / ".venv" / each.name).symlink_to(each)
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("GNUPGHOME", str(home))
         try:
