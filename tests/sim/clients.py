@@ -71,6 +71,11 @@ def _devices(edge):
     return {f"bgplb-g{each.slot}": each.name for each in tunnels}
 
 
+def _is_former_owner(edge, pool, gateway):
+    accepted = edge.agent.state.fence.pools.get(pool)
+    return accepted is not None and any(each.gateway == gateway for each in accepted.command.former)
+
+
 class Clients:
     """They open a connection to each pool at every check, and end old ones at random."""
 
@@ -114,7 +119,8 @@ class Clients:
         world, wrong = self._world, set()
         for edge in world.edges.values():
             for name, detour in edge.agent.state.detours.items() if edge.agent else ():
-                self._left_s |= {(name, detour.via): world.loop.now} if detour.via else {}
+                if detour.via and not _is_former_owner(edge, name, detour.via):  # a detour extends no limit
+                    self._left_s[name, detour.via] = world.loop.now
         for (name, gateway), left_s in self._left_s.items():
             if world.loop.now + 1 >= left_s + world.group.connection_drain_s:
                 self._excuse(pool_name(name), [gateway])
