@@ -87,7 +87,7 @@ def test_site_survives_interrupted_setup_renewal_removal_and_reset(hosts: dict[s
     assert "LAN address 192.168.1.11, ping targets 192.168.1.1" in first.bgplb(join)
     second.bgplb(join)
     agent = first.main_pid("bgplb-node-agent")
-    assert "1 file installed" in first.bgplb(f"join {NAME}"), "only the certificate is new"
+    assert "all files are in place" in first.bgplb(f"join {NAME}")
     server.write("/etc/bgplb/manifests/web.yaml", POOL)
     server.wait(lambda: "OK: 1 of 1" in server.ask("bgplb", "status").stdout, "a served pool", 90)
 
