@@ -68,6 +68,7 @@ _UMASK = 0o022
 """Looser than the daemons' umask: what `ip netns add` creates under /run is shared and holds no secret."""
 
 _ENVIRONMENT = {"PATH": ":".join(FOLDERS), "LC_ALL": "C"}
+_DEADLINE_S = 5.0
 
 
 def path_of(program: Program) -> Path:
@@ -96,7 +97,7 @@ async def run(
     *arguments: str,
     stdin: str = "",
     namespace: str | None = None,
-    deadline_s: float = 5.0,
+    deadline_s: float = _DEADLINE_S,
     warnings: bool = False,
 ) -> str:
     """Run a program and return its standard output, followed by its standard error if `warnings` is set.
@@ -115,6 +116,15 @@ async def run(
             return await asyncio.to_thread(run_in_own_thread)
         command = _command(program, arguments, namespace)
         return await in_side_thread(_run(command, what, stdin.encode(), deadline_s, warnings))
+
+
+async def host_version(program: Program) -> str:
+    """Return what the host's own copy of a program prints for --version, or "" if it has none. Raises as `run` does."""
+    paths = (Path(folder, program) for folder in FOLDERS)
+    if (path := next((each for each in paths if os.access(each, os.X_OK)), None)) is None:
+        return ""
+    with may_wait(_DEADLINE_S):
+        return await in_side_thread(_run([str(path), "--version"], f"{program} --version", b"", _DEADLINE_S, False))
 
 
 async def _run(command: list[str], what: str, stdin: bytes, deadline_s: float, warnings: bool) -> str:

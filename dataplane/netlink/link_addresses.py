@@ -11,8 +11,9 @@ from typing import NamedTuple
 from dataplane.errors import KernelRefused, suppress_errno
 from dataplane.host.namespace import in_namespace
 from dataplane.netlink.lookup import CLIENTS
+from dataplane.netlink.reader import parse_link
 from dataplane.netlink.transport import NetlinkSocket, Subscription, kernel_error, open_socket
-from dataplane.netlink.wire import ACK, CREATE, RTM_GETROUTE, RTMSG, attributes
+from dataplane.netlink.wire import ACK, CREATE, IFINFOMSG, RTM_GETLINK, RTM_GETROUTE, RTMSG, attributes
 
 _NUMBER, _NDMSG = struct.Struct("=I"), struct.Struct("=BxxxiHBB")
 _RTA_DST, _RTA_OIF, _RTA_GATEWAY, _RTA_PREFSRC, _RTA_VIA, _RTN_UNICAST = 1, 4, 5, 7, 18, 1
@@ -83,6 +84,12 @@ class LinkAddresses:
                 return socket.if_indextoname(index)
         except OSError as error:
             raise KernelRefused(errno.ENODEV, f"find interface {index}") from error
+
+    def kind(self, index: int) -> str:
+        """Return an interface's link kind, such as "bridge". That of hardware is ""."""
+        (body,) = self._socket.ask(RTM_GETLINK, IFINFOMSG.pack(0, 0, index, 0, 0), {})
+        _index, link, _master = parse_link(body)
+        return link.kind
 
     def link(self, address: str, index: int) -> Link:
         packed = _packed(address)[1]

@@ -103,7 +103,7 @@ class RtnetlinkReader:
 
     def read_links(self) -> dict[int, Link]:
         """Return all interfaces by index. wireguard-go's kind, TUN, counts as ``wireguard``. Raises as `read` does."""
-        found = [_link(body) for body in self._dump("read links", RTM_GETLINK, [socket.AF_UNSPEC])]
+        found = [parse_link(body) for body in self._dump("read links", RTM_GETLINK, [socket.AF_UNSPEC])]
         names = {index: link.name for index, link, _ in found}
         return {index: replace(link, master=names.get(master, "")) if master else link for index, link, master in found}
 
@@ -217,7 +217,7 @@ def _rule(body: bytes) -> Rule:
     )
 
 
-def _link(body: bytes) -> tuple[int, Link, int]:
+def parse_link(body: bytes) -> tuple[int, Link, int]:
     """Parse a link message into (index, link, index of its master or 0)."""
     _family, _kind, index, flags, _change = IFINFOMSG.unpack_from(body)
     attrs = dict(attributes(body, IFINFOMSG.size))

@@ -1,13 +1,15 @@
-"""Builds the table that lets forwarded packets leave for a backend only in frames to its own MAC addresses. No I/O.
+"""Builds the table that lets forwarded packets leave for a backend only in frames to its own MAC addresses.
 
 The kernel resolves the address as ever, so the host's own traffic reaches whichever device has it. Only the egress
 hook sees the result of that resolution, and it needs Linux 5.16.
 """
 
+import re
 from collections.abc import Collection, Iterator
 from dataclasses import dataclass
 
-from dataplane.nft import program
+from dataplane.host.programs import host_version
+from dataplane.nft import features, program
 from dataplane.nft.matches import destination, destination_ports
 from dataplane.nft.syntax import address, quoted
 from fsm.numbers import NftTable, Priority
@@ -15,6 +17,10 @@ from fsm.numbers import NftTable, Priority
 TABLE = f"netdev {NftTable.DEVICES}"
 _FAMILIES = {4: "ip", 6: "ip6"}
 _LATER_FRAGMENTS = ("ip frag-off & 0x1fff != 0", "frag frag-off != 0")
+_NFT_WITHOUT_HOOK = re.compile(r"nftables v(0\.|1\.0\.0 )")
+"""These versions list the egress hook as "unknown"."""
+_PRESENT_AT_BOOT = ("", "dsa", "veth")
+"""The link kinds of hardware and of a container's interface. The host creates the others after loading its firewall."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,6 +35,16 @@ class Pin:
     @property
     def version(self) -> int:
         return 6 if ":" in self.address else 4
+
+
+async def can_be_saved(link_kind: str, namespace: str | None) -> bool:
+    """Whether the host could load a rule set at boot that it has saved with pins on an interface of this kind.
+
+    nft loads all of a file or nothing, so the host would otherwise start without its firewall. Raises DataplaneError.
+    """
+    if _NFT_WITHOUT_HOOK.match(await host_version("nft")):
+        return False
+    return link_kind in _PRESENT_AT_BOOT or await features.works(features.ABSENT_DEVICES, namespace)
 
 
 def pin_table(pins: Collection[Pin]) -> str | None:

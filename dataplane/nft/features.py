@@ -40,8 +40,8 @@ def _trial(rule: str = "", hook: str = "filter hook prerouting", *, declared: st
     return f"table {table} {{\n{declared}\n{chain}\n}}\nlist table {table}\n"
 
 
-def _netdev_trial(hook: str, rule: str = "") -> str:
-    return _trial(rule, f'filter hook {hook} device "lo"', family="netdev")
+def _netdev_trial(hook: str, rule: str = "", device: str = "lo") -> str:
+    return _trial(rule, f'filter hook {hook} device "{device}"', family="netdev")
 
 
 _ALL = "all forwarding"
@@ -166,6 +166,13 @@ EGRESS_HOOK = Feature(
     r"\bhook egress\b",
     NETDEV,
 )
+ABSENT_DEVICES = Feature(
+    "hooks on absent interfaces",
+    "",
+    "Linux 6.16",
+    "pinning the backends on a bridge, bond or VLAN",
+    _netdev_trial("egress", device="bgplb-absent"),
+)
 FWD = Feature(
     "fwd",
     "nft_fwd_netdev",
@@ -211,7 +218,7 @@ async def causes(features: Iterable[Feature], passes: Callable[[Feature], Awaita
 
 
 async def works(feature: Feature, namespace: str | None = None) -> bool:
-    """Run the trial of one of `FEATURES`. Raises DataplaneError if that is not possible."""
+    """Run a feature's trial. Raises DataplaneError if that is not possible."""
     if await program.accepts(feature.trial, namespace):
         return True
     # nft exits alike whatever the reason, so ask the kernel, and see whether nft runs at all.

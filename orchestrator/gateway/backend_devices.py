@@ -10,7 +10,7 @@ from pathlib import Path
 
 from dataplane.errors import DataplaneError
 from dataplane.netlink.link_addresses import LinkAddresses, Neighbour
-from dataplane.nft.device_pins import TABLE, Pin, pin_table
+from dataplane.nft.device_pins import TABLE, Pin, can_be_saved, pin_table
 from dataplane.nft.owned import OwnedTable, RulesRefused
 from dataplane.probe.devices import DeviceProbe
 from fsm.health import backend_devices as rules
@@ -59,7 +59,7 @@ class BackendDevices(Controller):
     """
 
     def __init__(self, gateway: Gateway, path: Path, namespace: str | None = None) -> None:
-        self._gateway = gateway
+        self._gateway, self._namespace = gateway, namespace
         self._neighbours, self._probe = LinkAddresses(namespace), DeviceProbe(gateway.clock, namespace)
         self._table = OwnedTable(TABLE, namespace)
         self._path: Path | None = path
@@ -75,12 +75,16 @@ class BackendDevices(Controller):
         """By address, an unknown MAC address on which there is no verdict yet."""
         self._pins: tuple[frozenset[Pin], str | None] = frozenset(), None
         self._refused_script: str | None = None
+        self._pinned: set[str] = set()
+        """The addresses whose pins are in the kernel."""
+        self._may_pin: dict[str, bool] = {}
+        """By the link kind of the interface."""
 
     def refusal(self, address: str) -> str:
         """Return why no client may be sent to `address`, or ""."""
         if (holder := self._holders.get(address)) is None:
             return ""
-        stranger = holder.stranger or (self._examining.get(address, "") if self._refused_script else "")
+        stranger = holder.stranger or ("" if address in self._pinned else self._examining.get(address, ""))
         return stranger and f"another device ({stranger}) has taken the address {address}"
 
     def faults(self) -> Sequence[PathFault]:
@@ -229,23 +233,32 @@ class BackendDevices(Controller):
         return found
 
     async def _pin(self) -> None:
-        pins = frozenset(self._pins_of_links())
+        pins = frozenset(self._pins_on(await self._interfaces_to_pin()))
         if pins != self._pins[0]:
             self._pins = pins, pin_table(pins)
         if (script := self._pins[1]) is not None and script == self._refused_script:
             return
         try:
             await self._table.ensure(script)
-            self._refused_script = None
+            self._refused_script, self._pinned = None, {pin.address for pin in pins}
         except RulesRefused as error:
-            self._refused_script = script
+            self._refused_script, self._pinned = script, set()
             self._complain("cannot pin the backends to their devices", error.reason)
             await self._table.remove()  # outdated pins would keep clients from a backend
 
-    def _pins_of_links(self) -> Iterator[Pin]:
-        interfaces = {index: self._neighbours.interface(index) for index in {x.ifindex for x in self._seen.values()}}
+    async def _interfaces_to_pin(self) -> dict[int, str]:
+        """Return the names of the backends' interfaces by index, except where pins could break the host's firewall."""
+        interfaces = {}
+        for index in {neighbour.ifindex for neighbour in self._seen.values()}:
+            if (kind := self._neighbours.kind(index)) not in self._may_pin:
+                self._may_pin[kind] = await can_be_saved(kind, self._namespace)
+            if self._may_pin[kind]:
+                interfaces[index] = self._neighbours.interface(index)
+        return interfaces
+
+    def _pins_on(self, interfaces: Mapping[int, str]) -> Iterator[Pin]:
         for address, neighbour in self._seen.items():
-            if (holder := self._holders.get(address)) is not None and holder.mac:
+            if (holder := self._holders.get(address)) is not None and holder.mac and neighbour.ifindex in interfaces:
                 forwards = self._forwards[address]
                 ports = frozenset((x.protocol, x.to_port, x.translated(x.end_port)) for x in forwards)
                 macs = holder.macs | self._ruled(address, confirmed=True)

@@ -8,6 +8,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from dataplane.host import programs
+from dataplane.nft import features
 from dataplane.probe import devices as probe
 from fsm.health.backend_devices import DAY_MS, Holder, Takeover
 from fsm.records.backends import DeviceRuling
@@ -25,6 +27,11 @@ BACKENDS = V4, V6 = "192.168.1.50", "fd00:1::50"
 OWN = {V4: ("192.168.1.11", "192.168.1.12"), V6: ("fd00:1::11", "fd00:1::12")}
 PORT, CLOCK = 5000, SimpleNamespace(sleep=asyncio.sleep)
 NO_DAD = "sysctl -qw net.ipv6.conf.default.accept_dad=0"
+HOSTS_NFT = """#!/bin/sh
+[ "$1" = --version ] && echo "nftables v{version} (Name)" || exec {real} "$@"
+"""
+INTO_A_BRIDGE = """ip address flush dev lan0; ip link set lan0 down; ip link set lan0 name port0
+ip link add lan0 up type bridge; ip link set port0 up master lan0; ip address add 192.168.1.2/24 dev lan0"""
 
 
 def cidr(address):
@@ -39,7 +46,7 @@ class Device:
         self.port = unique("p")
         shell(self.namespace, NO_DAD)
         peer = f"peer name eth0 address {mac} netns {self.namespace}"
-        shell(lan.gateway, f"ip link add {self.port} up master lan0 type veth {peer}")
+        shell(lan.switch, f"ip link add {self.port} up master switch type veth {peer}")
         shell(self.namespace, "ip link set eth0 up")
         self.socket = lan.stack.enter_context(socket_in(self.namespace, socket.AF_INET6, socket.SOCK_DGRAM))
         self.socket.bind(("::", PORT))
@@ -55,7 +62,7 @@ class Device:
         shell(self.namespace, f"ip address delete {cidr(address)} dev eth0")
 
     def leave(self):
-        shell(self.lan.gateway, f"ip link delete {self.port}")
+        shell(self.lan.switch, f"ip link delete {self.port}")
 
     def received(self):
         found = set()
@@ -70,18 +77,19 @@ class Lan:
 
     def __init__(self, make_namespace, path, stack):
         self.make_namespace, self.path, self.stack = make_namespace, path, stack
-        self.gateway, self.client = make_namespace(), make_namespace()
+        self.gateway, self.client, self.switch = make_namespace(), make_namespace(), make_namespace()
         self.now_ms, self.targets, self.rulings, self.logged = 1_800_000_000_000, {V4: V4}, [], []
         self.woken, self.devices, self.name = asyncio.Event(), None, ""
         shell(self.client, NO_DAD)
         shell(
             self.gateway,
             f"""{NO_DAD} net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1
-            ip link add lan0 up address 00:00:5e:00:53:ff type bridge mcast_snooping 0
+            ip link add lan0 up address 00:00:5e:00:53:ff type veth peer name gateway netns {self.switch}
             ip link add in0 up type veth peer name eth0 netns {self.client}
             for a in 192.168.1.2/24 fd00:1::2/64; do ip address add $a dev lan0; done
             for a in 10.9.0.1/24 fd00:9::1/64; do ip address add $a dev in0; done""",
         )
+        shell(self.switch, "ip link add switch up type bridge mcast_snooping 0; ip link set gateway up master switch")
         shell(
             self.client,
             """ip link set eth0 up; ip address add 10.9.0.2/24 dev eth0; ip address add fd00:9::2/64 dev eth0
@@ -257,7 +265,7 @@ async def test_a_host_may_get_a_second_card_which_answers_for_the_first_ones_add
     nas = lan.device(NAS, V4)
     await lan.learn()
     peer = f"peer name wlan0 address {ROUTER} netns {nas.namespace}"
-    shell(lan.gateway, f"ip link add wifi up master lan0 type veth {peer}")
+    shell(lan.switch, f"ip link add wifi up master switch type veth {peer}")
     shell(
         nas.namespace,
         f"""sysctl -qw net.ipv4.conf.all.rp_filter=0 net.ipv4.conf.wlan0.rp_filter=0
@@ -325,6 +333,40 @@ async def test_without_the_egress_hook_an_unknown_device_is_refused_at_once(lan,
     await lan.send(V4)
     await lan.devices.prepare()
     assert PRINTER in lan.devices.refusal(V4)
+
+
+@pytest.mark.parametrize(
+    ("nft", "is_bridge", "needs_interface", "is_pinned"),
+    [
+        ("1.0.1", False, True, True),
+        ("1.0.0", False, False, False),
+        ("0.9.8", False, False, False),
+        ("1.0.6", True, True, False),
+        ("1.0.6", True, False, True),
+    ],
+)
+async def test_no_pin_keeps_a_saved_firewall_from_loading_at_boot(
+    lan, monkeypatch, tmp_path, nft, is_bridge, needs_interface, is_pinned
+):
+    if needs_interface:
+        refusing_nft(monkeypatch, tmp_path, "bgplb-absent")
+    elif is_bridge and not await features.works(features.ABSENT_DEVICES, lan.gateway):
+        pytest.skip("needs Linux 6.16, which takes hooks on absent interfaces")
+    wrapper = tmp_path / "host/nft"
+    wrapper.parent.mkdir()
+    wrapper.write_text(HOSTS_NFT.format(version=nft, real=programs.path_of("nft")))
+    wrapper.chmod(0o755)
+    monkeypatch.setattr(programs, "FOLDERS", (str(wrapper.parent), *programs.FOLDERS))
+    if is_bridge:
+        shell(lan.gateway, INTO_A_BRIDGE)
+    nas = lan.device(NAS, V4)
+    await lan.learn()
+    assert ("hook egress" in shell(lan.gateway, "nft list ruleset")) == is_pinned
+    nas.leave()
+    lan.device(PRINTER, V4)
+    await lan.send(V4)
+    await lan.devices.prepare()
+    assert bool(lan.devices.refusal(V4)) != is_pinned, "without a pin, the agent does not wait for its survey"
 
 
 async def test_an_address_is_forgotten_with_its_forward(lan):
