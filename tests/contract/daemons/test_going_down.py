@@ -10,19 +10,20 @@ from orchestrator.process import going_down
 
 
 @pytest.mark.parametrize(
-    ("variable", "state", "expected"),
+    ("variable", "answers", "expected"),
     [
-        (PID_VARIABLE, "running\n", True),
-        ("RUNTIME_DIRECTORY", "stopping\n", True),
-        ("RUNTIME_DIRECTORY", "degraded\n", False),
-        ("RUNTIME_DIRECTORY", KernelTimeout("systemctl", 1), False),
-        ("OTHER", "stopping\n", False),
+        (PID_VARIABLE, ["running\n"], True),
+        ("RUNTIME_DIRECTORY", ["stopping\n"], True),
+        ("RUNTIME_DIRECTORY", ["running\n", "disabled\n"], True),
+        ("RUNTIME_DIRECTORY", ["degraded\n", "enabled\n"], False),
+        ("RUNTIME_DIRECTORY", [KernelTimeout("systemctl", 1)], False),
+        ("OTHER", ["stopping\n"], False),
     ],
-    ids=["container", "shutdown", "stop", "no answer", "no unit"],
+    ids=["container", "shutdown", "removal", "stop", "no answer", "no unit"],
 )
-async def test_a_stop_is_told_from_a_shutdown(monkeypatch, variable, state, expected):
+async def test_a_stop_is_told_from_a_shutdown(monkeypatch, variable, answers, expected):
     for name in (PID_VARIABLE, "RUNTIME_DIRECTORY"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setenv(variable, "1")
-    monkeypatch.setattr(going_down, "run", AsyncMock(side_effect=[state]))
+    monkeypatch.setattr(going_down, "run", AsyncMock(side_effect=answers))
     assert await going_down.is_going_down() == expected
