@@ -27,7 +27,10 @@ def test_soak_inventory_detects_planted_leftovers(whole_lab: Lab, healthy: dict[
     """Each kind of thing, planted by hand between two looks."""
     before = soak.inventory(whole_lab)
     held = soak.leases(whole_lab)
+    etcdctl(whole_lab, "lease", "grant", "60")
+    assert soak.leases(whole_lab) == held + 1
     edge = demo.EDGE
+    whole_lab.command(edge, {"cmd": "kill", "name": "edge-agent", "hold": True})  # it would remove what is planted
     device = next(name for name in before[f"links of {edge}"] if name.startswith("bgplb-g"))
     peer = next(line.split()[1] for line in before[f"AllowedIPs of {edge}"] if line.startswith(device))
     for argv in (
@@ -39,14 +42,13 @@ def test_soak_inventory_detects_planted_leftovers(whole_lab: Lab, healthy: dict[
         done = whole_lab.run_on(edge, *argv) if argv[0] != "wg" else _allow(whole_lab, edge, before, device, peer)
         assert done == ""
     etcdctl(whole_lab, "put", "/bgplb/v1/left", "x")
-    etcdctl(whole_lab, "lease", "grant", "60")
     left = {place for place, items in soak.added_objects(before, soak.inventory(whole_lab)).items() if items}
     assert left >= {f"rules of {edge}", f"routes of {edge}", f"nft of {edge}", "keys in etcd", f"AllowedIPs of {edge}"}
-    assert soak.leases(whole_lab) == held + 1
     whole_lab.run_on(edge, "ip", "rule", "del", "priority", "10090")
     whole_lab.run_on(edge, "ip", "route", "del", "198.18.6.0/24", "dev", device)
     whole_lab.run_on(edge, "nft", "delete", "table", "inet", "left_behind")
     etcdctl(whole_lab, "del", "/bgplb/v1/left")
+    whole_lab.command(edge, {"cmd": "start", "name": "edge-agent"})
 
 
 def _allow(lab: Lab, machine: str, before: soak.Inventory, device: str, peer: str) -> str:
