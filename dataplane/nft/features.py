@@ -13,6 +13,7 @@ from functools import partial
 
 from dataplane.errors import DataplaneError, KernelRefused
 from dataplane.nft import inventory, program
+from dataplane.nft.syntax import quoted
 from fsm.numbers import Priority
 
 
@@ -41,7 +42,7 @@ def _trial(rule: str = "", hook: str = "filter hook prerouting", *, declared: st
 
 
 def _netdev_trial(hook: str, rule: str = "", device: str = "lo") -> str:
-    return _trial(rule, f'filter hook {hook} device "{device}"', family="netdev")
+    return _trial(rule, f"filter hook {hook} device {quoted(device)}", family="netdev")
 
 
 _ALL = "all forwarding"
