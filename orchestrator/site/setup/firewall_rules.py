@@ -45,7 +45,7 @@ async def check_firewall(
         await _add_rules(env, openings, tunnels)
         return True
     ruleset = await host_firewall.list_ruleset()
-    if not missing_rules(ruleset, with_devices(env.etc, needed), forwarding=tunnels):
+    if not missing_rules(ruleset, openings[: len(needed)], forwarding=tunnels):
         return True
     rules = missing_rules(ruleset, openings, forwarding=tunnels)
     head = "\nThis host's firewall blocks bgplb. Run these commands, or repeat this one with --open-firewall:"
