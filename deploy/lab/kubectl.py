@@ -61,8 +61,8 @@ def install(lab: Lab) -> None:
         documents += [obj for obj in objects(BASE_MANIFESTS / name) if kind_of(obj) not in WORKLOAD_KINDS]
     nodes = cluster.nodes(lab.topology)
     apply(lab, "\n---\n".join([*documents, cluster.serialise([namespace, *nodes])]))
-    kubectl(lab, "wait", "--for=condition=Established", "--timeout=60s", "crd", "--all")
-    kubectl(lab, "wait", "--for=create", "--timeout=60s", f"--namespace={cluster.NAMESPACE}", "serviceaccount/default")
+    _wait_for_start(lab, "--for=condition=Established", "crd", "--all")
+    _wait_for_start(lab, "--for=create", f"--namespace={cluster.NAMESPACE}", "serviceaccount/default")
     pod = cluster.pod(lab.topology.with_role(Role.WORKER)[0])
     apply(lab, cluster.serialise([pod]))
     apply(lab, cluster.serialise([pod, *nodes]), "--subresource=status")
@@ -88,8 +88,8 @@ def kind_of(text: str) -> str:
 
 
 def _wait_for_start(lab: Lab, *args: str) -> None:
-    """Wait for all objects of a kind. kubectl gives up first, because its error names the object."""
-    kubectl(lab, "wait", *args, "--all", f"--timeout={START_TIMEOUT_S:.0f}s", timeout_s=START_TIMEOUT_S + TIMEOUT_S)
+    """Run `kubectl wait`, and let it give up first, because its error names the object."""
+    kubectl(lab, "wait", *args, f"--timeout={START_TIMEOUT_S:.0f}s", timeout_s=START_TIMEOUT_S + TIMEOUT_S)
 
 
 def apply_services(lab: Lab) -> None:
@@ -97,11 +97,11 @@ def apply_services(lab: Lab) -> None:
     lab.log("waiting for both gateways to be ready")
     if group := lab.topology.manifests.get("edge-gateway.yaml"):
         apply(lab, group)
-    _wait_for_start(lab, "--for=condition=Degraded=false", "edgegateways")
+    _wait_for_start(lab, "--for=condition=Degraded=false", "edgegateways", "--all")
     started = time.monotonic()
     kubectl(lab, "apply", "--server-side", f"--filename={MANIFESTS}")
     condition = "--for=jsonpath={.status.loadBalancer.ingress[0].ip}"
-    _wait_for_start(lab, condition, f"--namespace={cluster.NAMESPACE}", "services")
+    _wait_for_start(lab, condition, f"--namespace={cluster.NAMESPACE}", "services", "--all")
     address_s = time.monotonic() - started
     answer_s = wait_reachable(lab, *lab.topology.services.values()) / 1e9 - started
     targets = ", ".join(lab.topology.services.values())
