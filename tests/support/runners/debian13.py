@@ -22,8 +22,9 @@ PACKAGE_TESTS = (
 )
 COMMIT = "git add -A; git commit -qm test --allow-empty"
 """The package build takes its version from git."""
+TOOLS = "ca-certificates git make python3"
 STEPS = {
-    "setup": f"apt-get update; {INSTALL} git make python3 bird3; make setup; bird --version 2>&1 | grep 'version 3'",
+    "setup": f"apt-get update; {INSTALL} {TOOLS} bird3; make setup; bird --version 2>&1 | grep 'version 3'",
     "bird3": f"{INSTALL} bird3; {BIRD_TESTS}",
     "demo-bird3": f"{INSTALL} bird3; make demo",
     "bird2": f"{INSTALL} bird2; {BIRD_TESTS}",
