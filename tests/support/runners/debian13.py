@@ -47,6 +47,7 @@ ENVIRONMENT = {
     "DEBIAN_FRONTEND": "noninteractive",
     "EMAIL": "test@example.net",
     "CI": "true",
+    "SSL_CERT_FILE": "/etc/ssl/certs/ca-certificates.crt",  # the host's Python may come with a bundle of its own
 }
 # Not chroot: the lab enters mount namespaces, which would take its processes back to the host's root.
 ENTER = f"""
