@@ -100,7 +100,7 @@ sim: setup ## simulate faults on virtual time (SEEDS=10000: number of runs; SEED
 
 vm: setup ## test WireGuard, IPVS and a failover on Debian's stock kernel, and the arm64 packages, in VMs (root; slow)
 	@$(PYTHON) deploy/setup/setup.py --vm
-	$(BIN)/pytest tests -m vm
+	$(BIN)/pytest tests -s -m vm
 
 image: venv ## build the image build/image.tar and its SBOM; needs no container engine (ARCH=arm64)
 	$(BIN)/python deploy/image/build.py $(if $(ARCH),--arch '$(ARCH)')

@@ -13,7 +13,8 @@ from tests.contract.vm import inside
 from tests.contract.vm.inside import RESULTS
 from tests.support.vm import machine
 
-WITHIN_S = 1500.0
+JOB_WITHIN_S = 900.0
+"""The longest job takes ten minutes in emulation. The jobs share their time."""
 EXIT_PREREQUISITE = 8
 
 
@@ -66,7 +67,7 @@ def ran(jobs: list[str], pytestconfig: pytest.Config) -> dict[str, list[Case]]:
             terminal.flush()
 
     try:
-        machine.run([sys.executable, "-m", "tests.contract.vm.inside", *jobs], RESULTS, WITHIN_S, say)
+        machine.run([sys.executable, "-m", "tests.contract.vm.inside", *jobs], RESULTS, JOB_WITHIN_S * len(jobs), say)
     except machine.Missing as missing:
         pytest.exit(f"vm: {missing}", returncode=EXIT_PREREQUISITE)
     return {job: read(RESULTS / f"{job}.xml") for job in jobs}

@@ -1,11 +1,11 @@
-"""Tests kernel features that the host may lack, in a VM with Debian's kernel. `make vm` takes minutes."""
+"""Tests kernel features that the host may lack, in a VM with Debian's kernel. It belongs to `make vm`."""
 
 import pytest
 
-from tests.contract.vm.conftest import Case, assert_passed
+from tests.contract.vm.conftest import JOB_WITHIN_S, Case, assert_passed
 from tests.contract.vm.inside import JOBS
 
-pytestmark = [pytest.mark.vm, pytest.mark.timeout(1800)]
+pytestmark = [pytest.mark.vm, pytest.mark.timeout(JOB_WITHIN_S * len(JOBS))]
 
 
 # An API server is too slow here, and `conntrack` needs a guest with 1 GB.
