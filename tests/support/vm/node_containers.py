@@ -42,13 +42,21 @@ def convert(lab: Lab, name: str, containers: Sequence[str], boot_script: str = "
     """Power a node off, and make it a guest that runs `containers` after `lab.power_on`."""
     node, disk, content = lab.host(name), lab.disk_folder / name, copy_programs(lab, name, "runc")
     services = _copy_bundles(lab, name, containers, content)
+    volumes = _commands_for_volumes(lab, name, content)
     cut_power(lab, name, None)
     copy(disk / "lib", content / "bgplb")
     copy(disk / "var-lib-kubelet", content / "kubelet")
     copy(disk / "var-lib-containerd/io.containerd.grpc.v1.cri", content / "containerd/io.containerd.grpc.v1.cri")
-    spec = guest_spec(node, services, f"{boot_script}\ntouch /run/bgplb-network.lock")  # a FileOrCreate volume
+    spec = guest_spec(node, services, "\n".join([boot_script, *volumes]))
     (disk / "var-log/job").write_text(JOB.format(count=len(node.ports)))
     install_guest(lab, node, spec | {"mounts": f"mount --bind {content} /run/disk"}, _command(lab, name))
+
+
+def _commands_for_volumes(lab: Lab, name: str, content: Path) -> list[str]:
+    """Return the commands that stand in for a kubelet, which creates the pods' volumes in /run after each boot."""
+    mounts = (each for file in content.glob("*/config.json") for each in json.loads(file.read_text())["mounts"])
+    paths = sorted({each["source"] for each in mounts if each["source"].startswith("/run/bgplb")})
+    return [f"mkdir -p {path}" if lab.path_in(name, path).is_dir() else f"touch {path}" for path in paths]
 
 
 def _command(lab: Lab, name: str) -> list[str]:
