@@ -41,7 +41,7 @@ HOST_FILES = ("etc/resolv.conf", "etc/hosts", "etc/pip.conf", "etc/ssl/certs/ca-
 """What apt and pip need in order to reach the host's mirrors."""
 HOST_VARIABLES = ("http_proxy", "https_proxy", "no_proxy", "PIP_INDEX_URL", "GOPROXY", "PYTEST_ADDOPTS")
 ENVIRONMENT = {
-    "PATH": "/usr/sbin:/usr/bin:/opt/python/bin",
+    "PATH": "/usr/sbin:/usr/bin:/opt/host-python/bin",
     "HOME": "/root",
     "LC_ALL": "C.UTF-8",
     "DEBIAN_FRONTEND": "noninteractive",
@@ -58,7 +58,7 @@ mount -t tmpfs -o mode=755 run run
 mount --rbind /dev dev
 mount --rbind /sys sys
 mount --mkdir --bind -o ro "$2" "root/.cache/bgplb/$(basename "$2")"
-mount --mkdir --bind -o ro "$4" opt/python
+mount --mkdir --bind -o ro "$4" opt/host-python
 pivot_root . mnt
 cd /{CLONE}
 umount --lazy /mnt
