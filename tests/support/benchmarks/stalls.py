@@ -35,7 +35,7 @@ LOGS = built.REPOSITORY / "build/stalls"
 
 
 class Result(NamedTuple):
-    stalls: int
+    stalls_s: list[float]
     detours: int
     connections: int
     broken: list[str]
@@ -43,8 +43,8 @@ class Result(NamedTuple):
     messages: list[str]
 
 
-def stall_at_random(site: EchoSite, seconds: float, done: list[str]) -> None:
-    """Stop the owner, the line and the server, and drop the owner's packets."""
+def stall_at_random(site: EchoSite, seconds: float, lengths_s: list[float]) -> None:
+    """Stop the owner, the line and the server, and drop the owner's packets. A busy machine lengthens these stalls."""
 
     def freeze(host: str, is_stalled: bool) -> None:
         (site[host].group / "cgroup.freeze").write_text(str(int(is_stalled)))
@@ -60,16 +60,18 @@ def stall_at_random(site: EchoSite, seconds: float, done: list[str]) -> None:
         name, set_stalled = random.choice([*kinds.items()])
         length_s = random.choice(STALLS_S)
         print(time.strftime("%T"), name, length_s)
+        began_s = time.monotonic()
         set_stalled(True)
         try:
             time.sleep(length_s)
         finally:
             set_stalled(False)
-        done.append(name)
+        lengths_s.append(time.monotonic() - began_s)
+        print(f"  over after {lengths_s[-1]:.2f} s")
         time.sleep(random.uniform(*PAUSE_S))
 
 
-async def disturb(site: EchoSite, case: str, seconds: float, stalls: list[str]) -> Clients:
+async def disturb(site: EchoSite, case: str, seconds: float, stalls: list[float]) -> Clients:
     clients, forever = Clients(site), sys.maxsize
     load = [clients.datagrams(0.02), clients.connections(0.1, requests=10)]
     load += [clients.converse(forever) for _ in range(LONG_CONNECTIONS)]
@@ -90,9 +92,7 @@ def measure(packages: Path, case: str, seconds: float) -> Result:
         clients = asyncio.run(disturb(site, case, seconds, stalls))
         messages = [str(event) for event in site.web.events("/hook")[told:]]
         site.enter(SERVER, "bgplb history; journalctl -u bgplb-edge-agent -o short-precise | tail -n 300")
-        return Result(
-            len(stalls), site.detours(), len(clients.connected_s), clients.broken, site.moves() - moves, messages
-        )
+        return Result(stalls, site.detours(), len(clients.connected_s), clients.broken, site.moves() - moves, messages)
 
 
 def main() -> int:
@@ -107,8 +107,9 @@ def main() -> int:
         results = {case: run.result() for case, run in runs.items()}
     for case, each in results.items():
         print(
-            f"{case}: {each.stalls} stalls, {each.detours} detours, {len(each.broken)} of {each.connections} "
-            f"connections broken, {each.moves} moves, {len(each.messages)} messages",
+            f"{case}: {len(each.stalls_s)} stalls of up to {max(each.stalls_s, default=0):.2f} s, "
+            f"{each.detours} detours, {len(each.broken)} of {each.connections} connections broken, "
+            f"{each.moves} moves, {len(each.messages)} messages",
             *each.broken[:10],
             *each.messages,
             sep="\n  ",
