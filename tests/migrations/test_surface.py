@@ -12,18 +12,16 @@ from pathlib import Path
 import pytest
 from packaging.version import Version
 
-from orchestrator.process.clock import BootClock
-from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Put
 from tests.migrations.stored import SITES
-from tests.support.etcd.cluster import free_ports, need_etcd, running
+from tests.support.etcd.cluster import free_ports, need_etcd, patient_store, running
 from tests.support.releases import REPOSITORY, install
 
 RELEASED = Path(__file__).with_name("surface.txt")
 
 
 async def restore(endpoints, sites):
-    store = EtcdStore(endpoints, BootClock(), attempt_timeout_s=30, call_timeout_s=60)
+    store = patient_store(endpoints)
     for name in sites:
         await store.txn([], SITES[name].puts(f"/{name}/", leased=True))
     # The orchestrator waits for this agent, so its status has `unrenewed` for seconds instead of for one heartbeat.

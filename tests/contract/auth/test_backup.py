@@ -48,7 +48,7 @@ from orchestrator.store.identity.generation import Meta
 from orchestrator.store.port import Unavailable
 from orchestrator.store.schema.records import decode, encode
 from tests.support.backup_samples import ADDRESS, CURRENT
-from tests.support.etcd.cluster import EtcdCluster, need_etcd
+from tests.support.etcd.cluster import EtcdCluster, need_etcd, patient_store
 from tests.support.etcd.joinable_site import HOST, invoke
 from tests.support.etcd.server import cluster_server
 from tests.support.pinned import ETCD_TIERS, etcd_program
@@ -87,7 +87,7 @@ def load(etc, backup=SAMPLE, generation="restored"):
 
 def put(etc, key, value, leased=False):
     async def write():
-        store = EtcdStore(access.endpoints, access.clock, access.tls)
+        store = patient_store(access.endpoints, access.tls)
         await store.put(key, value, (await store.grant(60)).lease_id if leased else 0)
         await store.close()
 

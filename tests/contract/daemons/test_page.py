@@ -22,7 +22,6 @@ from orchestrator.status.host_warnings import add_host_warnings
 from orchestrator.status.page import HistoryCache, encode_status
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.schema.records import encode
-from tests.support.agents.fakes import RealClock
 from tests.support.daemons.box import REPOSITORY
 from tests.support.daemons.browser import Page, browser
 from tests.support.daemons.fake_agents import KEYS, FakeAgents
@@ -34,7 +33,7 @@ from tests.support.daemons.orchestrators import (
     manifest,
     write_manifests,
 )
-from tests.support.etcd.cluster import EtcdCluster, free_ports
+from tests.support.etcd.cluster import EtcdCluster, free_ports, patient_store
 from tests.support.leader.model import WEB, group, settled
 from tests.support.leader.sharded_world import ShardedWorld
 
@@ -230,7 +229,7 @@ async def assert_no_script_injection(store: EtcdStore, page: Page) -> None:
 
 
 async def test_status_page_updates_escapes_markup_and_shows_staleness(etcd: EtcdCluster, tmp_path: Path) -> None:
-    store = EtcdStore(etcd.endpoints, RealClock())
+    store = patient_store(etcd.endpoints)
     agents, listen = FakeAgents(store, ("gw-a", "gw-b")), f"127.0.0.1:{free_ports(1)[0]}"
     pools = pool(0, "web", "192.0.2.10", 443), pool(1, "mail", "192.0.2.25", 25), pool(2, "voice")
     settings = {

@@ -12,7 +12,6 @@ import statistics
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterator
-from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +20,7 @@ import pytest
 from hypothesis import HealthCheck, Phase, given, settings
 
 from orchestrator.store.etcd.client import EtcdStore
-from orchestrator.store.port import Indeterminate, Put, StoreError
+from orchestrator.store.port import Put, StoreError
 from tests.contract.security.claims import Principal, UntrustedWrite, claims
 from tests.support.daemons.fake_agents import KEYS, FakeAgents
 from tests.support.daemons.orchestrators import (
@@ -100,7 +99,7 @@ class HonestSite:
 
     def store(self, user: str) -> EtcdStore:
         if user not in self.stores:
-            self.stores[user] = self.guarded.store(user)
+            self.stores[user] = self.guarded.patient_store(user)
         return self.stores[user]
 
     async def write(self, claim: UntrustedWrite) -> str:
@@ -244,8 +243,7 @@ def test_agent_flooding_its_prefix_does_not_block_a_new_leader(site: HonestSite)
             assert not refused
         for number in range(0, 5000, 100):
             puts = [Put(f"{below}many-{number + more}", b"{}") for more in range(100)]
-            with suppress(Indeterminate):  # 40 MB have to reach the disk first; whether all are there is not the point
-                assert (await site.store(evil.user).txn([], puts)).succeeded
+            assert (await site.store(evil.user).txn([], puts)).succeeded
 
     site.do(fill())
     site.orchestrators.close()

@@ -9,7 +9,7 @@ import pytest
 from orchestrator.process.clock import BootClock
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import Store
-from tests.support.etcd.cluster import EtcdCluster, running
+from tests.support.etcd.cluster import EtcdCluster, patient_store, running
 from tests.support.etcd.fake import FakeEtcd
 
 
@@ -66,7 +66,7 @@ async def backend(request: pytest.FixtureRequest, prefix: str) -> AsyncIterator[
     stores: list[EtcdStore] = []
 
     def client() -> Store:
-        stores.append(EtcdStore(cluster.endpoints, BootClock()))
+        stores.append(patient_store(cluster.endpoints))
         return stores[-1]
 
     yield StoreHarness(client(), client, cluster.compact, prefix)

@@ -6,9 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from orchestrator.leader import compaction
-from orchestrator.process.clock import BootClock
-from orchestrator.store.etcd.client import EtcdStore
-from tests.support.etcd.cluster import EtcdCluster, need_etcd
+from tests.support.etcd.cluster import EtcdCluster, need_etcd, patient_store
 from tests.support.etcd.compacting_site import MIN_REVISIONS, Site
 from tests.support.pinned import ETCD_TIERS, etcd_program
 
@@ -22,7 +20,7 @@ async def site(request, monkeypatch):
     cluster = EtcdCluster(1, command=(etcd_program(request.param),))
     try:
         cluster.start_all()
-        store = EtcdStore(cluster.endpoints, BootClock(), attempt_timeout_s=10, call_timeout_s=20)
+        store = patient_store(cluster.endpoints)
         async with aclosing(store), Site(store) as made:
             yield made
     finally:

@@ -4,12 +4,10 @@ from random import Random
 
 import pytest
 
-from orchestrator.process.clock import BootClock
 from orchestrator.store.etcd import client as etcd
-from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.port import MAX_TXN_OPS, Put
 from orchestrator.store.stubs import etcd_pb2 as pb
-from tests.support.etcd.cluster import EtcdCluster
+from tests.support.etcd.cluster import EtcdCluster, patient_store
 
 DRAW = Random(1)
 LAYOUTS = {
@@ -25,7 +23,7 @@ async def test_paged_etcd_list_returns_every_key_without_quadratic_scanning(
     one_member: EtcdCluster, prefix: str, layout: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keys, visited = sorted(prefix + key for key in LAYOUTS[layout]), list[int]()
-    store = EtcdStore(one_member.endpoints, BootClock(), attempt_timeout_s=10, call_timeout_s=20)
+    store = patient_store(one_member.endpoints)
     real = store._range
 
     async def counted(what: str, request: pb.RangeRequest) -> pb.RangeResponse:

@@ -10,25 +10,23 @@ import yaml
 
 from fsm.records import HistoryEntry, PoolRecord
 from orchestrator import api
-from orchestrator.process.clock import BootClock
 from orchestrator.site.backup.archive import EtcdContent, pack, unpack
 from orchestrator.site.backup.create import durable_keys, transition_revisions
 from orchestrator.site.backup.restore import load_keys
 from orchestrator.site.join.access import KEYS
 from orchestrator.status.page import MAX_EPISODES, HistoryCache
-from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.identity.generation import Meta, continued_after, site_revision
 from orchestrator.store.port import Put
 from orchestrator.store.schema.records import encode
 from tests.support.backup_samples import CURRENT
-from tests.support.etcd.cluster import running
+from tests.support.etcd.cluster import patient_store, running
 
 SAMPLE = unpack(CURRENT.read_bytes())
 
 
 def call_store(etcd, call):
     async def run():
-        async with aclosing(EtcdStore(etcd.endpoints, BootClock())) as store:
+        async with aclosing(patient_store(etcd.endpoints)) as store:
             return await call(store)
 
     return asyncio.run(run())

@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 
 import pytest
 
@@ -14,7 +14,6 @@ from orchestrator.store.port import (
     Delete,
     DeletePrefix,
     Guard,
-    Indeterminate,
     LeaseLost,
     ModifiedAt,
     Put,
@@ -268,8 +267,7 @@ async def test_store_returns_oversized_values_only_for_desired_state_keys(backen
     large = b"x" * 600_000
     before = await backend.store.put(backend.prefix, b"")
     for key in (ours, forged):
-        with suppress(Indeterminate):
-            await backend.store.put(key, large)
+        await backend.store.put(key, large)
     expected = {backend.prefix: b"", ours: large, forged: TOO_LARGE}
     async with aclosing(backend.store.watch(backend.prefix, before)) as stream:
         assert {change.key: change.value for item in await take(stream, 3) for change in item} == expected
@@ -281,8 +279,7 @@ async def test_list_and_watch_skip_oversized_values(backend: StoreHarness) -> No
     keys = [f"{backend.prefix}{number:02d}" for number in range(12)]
     before = await backend.store.put(f"{backend.prefix}", b"first")
     for key in keys:
-        with suppress(Indeterminate):  # on a busy host the call may time out although it was applied
-            await backend.store.put(key, b"x" * 1_400_000)
+        await backend.store.put(key, b"x" * 1_400_000)
     await backend.store.put(f"{backend.prefix}z", b"last")
     found = {kv.key: kv.value for kv in (await backend.store.list(backend.prefix)).items}
     assert found == {backend.prefix: b"first", **dict.fromkeys(keys, TOO_LARGE), f"{backend.prefix}z": b"last"}

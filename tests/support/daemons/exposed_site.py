@@ -11,11 +11,9 @@ from pathlib import Path
 from orchestrator.client.environment import Environment
 from orchestrator.client.errors import BgplbError
 from orchestrator.client.status import fetch_status
-from orchestrator.process.clock import BootClock
-from orchestrator.store.etcd.client import EtcdStore
 from tests.support.daemons.fake_agents import FakeAgents
 from tests.support.daemons.orchestrators import OrchestratorProcesses, edge_gateway, manifest, write_manifests
-from tests.support.etcd.cluster import need_etcd, running
+from tests.support.etcd.cluster import need_etcd, patient_store, running
 from tests.support.waiting import until
 
 
@@ -56,7 +54,7 @@ def agents_in_thread(endpoints):
     stop = threading.Event()
 
     async def run():
-        store = EtcdStore(endpoints, BootClock())
+        store = patient_store(endpoints)
         agents = asyncio.create_task(FakeAgents(store, ("gw-a", "gw-b")).run())
         await asyncio.to_thread(stop.wait)
         agents.cancel()

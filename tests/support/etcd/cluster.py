@@ -13,6 +13,9 @@ from pathlib import Path
 
 import grpc
 
+from orchestrator.process.clock import BootClock
+from orchestrator.store.etcd.client import EtcdStore
+from orchestrator.store.etcd.login import Tls
 from orchestrator.store.stubs import etcd_pb2 as pb
 from orchestrator.store.stubs import etcd_pb2_grpc as rpc
 from tests.support.freezing import freeze
@@ -26,6 +29,13 @@ def need_etcd() -> None:
     """Skip, by name, where there is no real etcd."""
     if shutil.which("etcd") is None:
         unavailable("needs etcd (package etcd-server)")
+
+
+def patient_store(
+    endpoints: Sequence[str], tls: Tls | None = None, username: str | None = None, password: str | None = None
+) -> EtcdStore:
+    """A client for tests that are not about timeouts. On a busy disk, a write outlasts those of the daemons."""
+    return EtcdStore(endpoints, BootClock(), tls, username, password, attempt_timeout_s=30, call_timeout_s=60)
 
 
 def free_ports(count: int) -> list[int]:

@@ -16,7 +16,7 @@ from bgplb_lab import standard
 
 from orchestrator.config.sections import Etcd
 from orchestrator.process.clock import BootClock
-from orchestrator.store.connect import open_store
+from orchestrator.store.connect import open_store, read_credentials
 from orchestrator.store.etcd.client import EtcdStore
 from orchestrator.store.schema.keys import Keys
 from orchestrator.store.stubs import etcd_pb2 as pb
@@ -25,7 +25,7 @@ from tests.support.daemons.box import BGPLB, REPOSITORY
 from tests.support.daemons.orchestrators import (
     OrchestratorProcesses,
 )
-from tests.support.etcd.cluster import EtcdCluster
+from tests.support.etcd.cluster import EtcdCluster, patient_store
 
 Login = Literal["password", "certificate"]
 
@@ -128,6 +128,11 @@ class SecuredEtcd:
     def store(self, user: str) -> EtcdStore:
         """A store client that logs in as this user. Needs a running event loop."""
         return open_store(section_of(self.section(user)), BootClock())
+
+    def patient_store(self, user: str) -> EtcdStore:
+        """Like `store`, with the timeouts of `patient_store`."""
+        login = read_credentials(section_of(self.section(user)))
+        return patient_store(self.cluster.endpoints, login.tls, login.username, login.password)
 
     @contextmanager
     def session(self, user: str) -> Iterator[tuple[grpc.Channel, list[tuple[str, str]]]]:
