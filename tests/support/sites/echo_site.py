@@ -13,6 +13,7 @@ from pathlib import Path
 
 from dataplane.host.namespace import in_namespace
 from tests.support.benchmarks.servers import by_program, cpu_s
+from tests.support.runners.interrupts import handle_interrupts, interrupt_once
 from tests.support.sites.home_site import SERVER, SERVICE, Line
 from tests.support.sites.several_servers import ECHO, SeveralServers
 
@@ -68,7 +69,8 @@ class EchoSite(SeveralServers):
 
 @contextmanager
 def installed(packages: Path, line: Line, log: Path, more_servers: Sequence[str] = ()) -> Iterator[EchoSite]:
-    """Yield a healthy site. This process's output goes to `log` from now on."""
+    """Yield a healthy site. This process's output goes to `log` from now on, and SIGTERM removes the site."""
+    handle_interrupts(interrupt_once)
     sys.stdout, EchoSite.line = log.open("w", buffering=1), line
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, EchoSite(Path(folder)) as site:
         site.set_up(packages, more_servers)
