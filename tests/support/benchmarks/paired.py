@@ -39,6 +39,8 @@ INSTRUCTIONS_TARGET, OUTAGE_TARGET = 1.05, 1.1
 PREFIX = "bgplb-"
 PER_PROCESS, FIRST_PORT, TCP_REPAIR = 9000, 9100, 19
 """A process holds both ends of its connections, and may be limited to 20,000 files."""
+QUIET_S = 10
+"""The resets have ended once none has come for this long. The edge itself pauses for up to 4 s between prompts."""
 
 
 def labs(folder, options):
@@ -184,7 +186,7 @@ def open_connections(lab, total):
         yield
         before, now = -1, sum(ask("count"))
         while before < now < total:
-            time.sleep(2)
+            time.sleep(QUIET_S)
             before, now = now, sum(ask("count"))
         reset_s = sorted(at_s for times in ask("end") for at_s in times)
         spread = f" within {reset_s[-1] - reset_s[0]:.1f} s" if reset_s else ""
