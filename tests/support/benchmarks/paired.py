@@ -135,6 +135,7 @@ def hold(namespaces, port, count, pipe):
     resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with in_namespace(namespaces[1]):
         listener = socket.create_server((addresses.POD, port), backlog=4096)
+    listener.settimeout(30)
     sockets, poll, reset_s = [], select.epoll(), []
     with in_namespace(namespaces[0]):
         for _ in range(count):
