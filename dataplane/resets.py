@@ -68,7 +68,7 @@ def _key(ends: bytes) -> Connection:
     return Connection(wire.TCP, source, ends[-4:-2], target, ends[-2:], b"", b"", b"", b"", 0, 0, 0)
 
 
-def _batches(connections: Sequence[bytes], size: int = BATCH) -> Iterator[Sequence[bytes]]:
+def _batches(connections: Sequence[bytes], size: int) -> Iterator[Sequence[bytes]]:
     return (connections[first : first + size] for first in range(0, len(connections), size))
 
 
@@ -105,7 +105,7 @@ class ClientPrompts:
 
         Each gets at most that many `prompts`, and none before the clock shows `from_s`.
         """
-        for batch in _batches(connections[: MAX_WAITING - self._waiting]):
+        for batch in _batches(connections[: MAX_WAITING - self._waiting], BATCH):
             self._push(_Round(from_s, next(self._serials), CLIENT_PROMPTS[:prompts], True, batch))
 
     def _push(self, round_: _Round) -> None:
@@ -163,12 +163,20 @@ class BackendResets:
         """`ends_here` says whether no other gateway can reach the backend's half of a connection."""
         self._clock, self._device, self._ends_here = clock, device, ends_here
         self._waiting: set[bytes] = set()
+        self._due: list[bytes] = []
+        """What remains of the current round."""
         self._prompted: dict[bytes, bytes] = {}
         """The address of each backend that has not answered, by the connection's ends."""
 
     def add(self, connections: Iterable[bytes]) -> None:
         if len(self._waiting) < MAX_WAITING:
             self._waiting.update(connections)
+
+    def clear(self) -> None:
+        """Forget all connections, also during `send`."""
+        self._waiting.clear()
+        self._due.clear()
+        self._prompted.clear()
 
     async def send(self, mark: int) -> int:
         """Work until the queue is empty, and return the number of resets. `mark` exempts them from the reset guard."""
@@ -179,15 +187,15 @@ class BackendResets:
                     answered = await self._round(sender, tap)
                     total, silent_rounds = total + answered, 0 if answered else silent_rounds + 1
         finally:
-            self._waiting.clear()
-            self._prompted.clear()
+            self.clear()
         return total
 
     async def _round(self, sender: SegmentSender, tap: AckTap) -> int:
-        connections, self._waiting, answered = [*self._waiting.union(self._prompted)], set(), 0
-        tap.watch({addresses_of(ends)[1] for ends in connections})
+        self._due, self._waiting, answered = [*self._waiting.union(self._prompted)], set(), 0
+        tap.watch({addresses_of(ends)[1] for ends in self._due})
         self._prompted.clear()
-        for batch in _batches(connections):
+        while batch := self._due[-BATCH:]:
+            del self._due[-BATCH:]
             for ends, flow in zip(batch, look_up(batch), strict=True):
                 if flow is not None and is_open(flow) and public_ends(flow) == ends and self._ends_here(flow):
                     self._prompted[ends] = flow.answering

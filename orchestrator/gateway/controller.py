@@ -239,7 +239,7 @@ class GatewayPoolController(Controller):
                     await self._clock.sleep(_POLL_S)
                 if goes_down:
                     await self._end_connections()
-        if owned := self._owned():
+        if owned := self.owned():
             self._log(
                 "left without a handover",
                 level=WARNING,
@@ -258,7 +258,8 @@ class GatewayPoolController(Controller):
         if self._ends_connections:
             await self._clock.sleep(RESET_S)
 
-    def _owned(self) -> set[str]:
+    def owned(self) -> set[str]:
+        """Return the pools that the leader wants this gateway to announce."""
         return {name for name, pool in self._pools.items() if pool.announce}
 
     def _handover_obstacle(self) -> str:
@@ -267,7 +268,7 @@ class GatewayPoolController(Controller):
         return "" if self.state.base.lan_peers else "there is no other gateway"
 
     def _is_handing_over(self) -> bool:
-        owned = self._owned()
+        owned = self.owned()
         return not owned.issuperset(self._announcer.announced) or bool(owned and not self._handover_obstacle())
 
     # ---- reconciling -----------------------------------------------------------------------------------------------

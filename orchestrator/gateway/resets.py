@@ -15,7 +15,7 @@ from dataplane.nft.pod_outbound import pod_marks
 from dataplane.nft.rules import joined
 from dataplane.probe.echo_requests import RequestListener
 from dataplane.probe.responder import ProbeNamespace
-from fsm.records import NodePool, Tunnel
+from fsm.records import NodePool, Tunnel, TunnelConfig
 from fsm.records.forwarding import Forward
 from orchestrator.agent.controller import Controller, DesiredState
 from orchestrator.agent.problems import format_error
@@ -64,11 +64,22 @@ class LostConnections(Controller):
         self._listener = RequestListener(ProbeNamespace().name, resets.MAGIC, self._on_request)
         self._queues: dict[str, resets.BackendResets] = {}
         """Those with work, by tunnel interface."""
+        self._owned: set[str] = set()
+        """The gateway's pools; current only while a queue has work."""
         self._wake = asyncio.Event()
         self._ends_here: Callable[[Connection], bool] = lambda _: False
         self._inputs: object = None
         self._rendered: tuple[object, str | None] = None, None
         self._desired = DesiredState()
+
+    def on_batch_end(self, tunnel_config: TunnelConfig | None) -> None:
+        """Stop once a pool comes here. A queue can last minutes, and a new connection may reuse a lost one's ends."""
+        if not self._queues:
+            return
+        before, self._owned = self._owned, self._pools.owned()
+        if self._owned - before:
+            for queue in self._queues.values():
+                queue.clear()
 
     def desired_state(self) -> DesiredState:
         state, own = self._pools.state, self._pools.lan.own_addresses()
@@ -106,7 +117,7 @@ class LostConnections(Controller):
         for device, tunnel in self._pools.tunnels.by_device().items():
             if source == self._probe_source(tunnel):
                 if device not in self._queues:
-                    clock = self._pools.runtime.clock
+                    clock, self._owned = self._pools.runtime.clock, self._pools.owned()
                     self._queues[device] = resets.BackendResets(clock, device, lambda flow: self._ends_here(flow))
                 self._queues[device].add(resets.decode_request(body))
                 self._wake.set()

@@ -137,14 +137,15 @@ class Site(ExitStack):
         with in_namespace(self.edge):
             await queue.send()
 
-    async def tell_former_owner(self, flows):
-        """Return the number of backends that it resets."""
+    async def tell_former_owner(self, flows, on_start=lambda queue: None):
+        """Return the number of backends that it resets. `on_start` is called after the first batch of prompts."""
         shell(self.edge, "nft 'table inet fence { chain c { type filter hook prerouting priority -400; }; }'")
         shell(self.edge, "nft add rule inet fence c iifname bgplb-g0 meta l4proto tcp drop")
         ends_here = dead_end_test([self.node_pool], [self.lan[self.a]], is_cluster_node=False)
         queue = resets.BackendResets(CLOCK, TUNNEL, ends_here)
         for request in resets.encode_requests(list(map(resets.translated_ends, flows))):
             queue.add(resets.decode_request(request))
+        asyncio.get_running_loop().call_soon(on_start, queue)
         with in_namespace(self.a):
             return await queue.send(USUAL_MARK)
 
@@ -184,6 +185,16 @@ async def test_one_prompt_resets_a_silent_client_and_the_former_owner_resets_its
     assert not is_reset(pairs[0][1], 0)
     assert await site.tell_former_owner(flows) == len(pairs)
     assert all(is_reset(server) for _, server in pairs)
+
+
+async def test_a_former_owner_resets_no_backend_once_its_queue_is_cleared(site):
+    await site.map_port()
+    await site.forward()
+    pairs = site.connect(site.public, count=3 * resets.BATCH)
+    flows = site.flows()
+    site.fail_over()
+    assert await site.tell_former_owner(flows, on_start=resets.BackendResets.clear) == 0
+    assert not any(is_reset(server, 0) for _, server in pairs)
 
 
 async def test_a_linux_router_passes_a_syn_ack_but_no_ack_outside_the_window(site):

@@ -16,7 +16,7 @@ from fsm.records.forwarding import Forward
 from orchestrator.edge import resets as edge_resets
 from orchestrator.edge.keeping import Hold, Keeping
 from orchestrator.edge.shares import Loss, Share, ShareIndex
-from orchestrator.gateway.resets import dead_end_test
+from orchestrator.gateway.resets import LostConnections, dead_end_test
 
 CLIENT, PUBLIC, POOL, OTHER_POOL = "198.51.100.9", "203.0.113.1", "10.79.0.1", "10.79.0.2"
 GATEWAY, SESSION, BACKEND, POD = "192.168.1.11", "192.168.1.240", "192.168.1.20", "10.42.0.5"
@@ -50,6 +50,28 @@ def pool(to=None, *, masquerade=True, session=()):
 )
 def test_a_gateway_resets_only_backends_that_no_other_can_reach(spec, entry, is_cluster_node, is_reset):
     assert dead_end_test([spec], [GATEWAY, SESSION], is_cluster_node=is_cluster_node)(entry) == is_reset
+
+
+@pytest.mark.parametrize(
+    ("owned_in_turn", "stops"),
+    [
+        pytest.param([{"mail"}, {"mail", "web"}], True, id="a pool comes"),
+        pytest.param([{"web"}, set(), {"web"}], True, id="it learns late that it had lost the pool"),
+        pytest.param([{"mail"}, {"mail"}], False, id="it has another pool all along"),
+        pytest.param([{"mail"}, set()], False, id="a pool leaves"),
+    ],
+)
+def test_a_gateway_stops_resetting_backends_once_it_gets_a_pool(owned_in_turn, stops):
+    """Otherwise it resets each new connection that has the ends of a lost one."""
+    tunnels = SimpleNamespace(by_device=lambda: {"bgplb-e0": None})
+    pools = SimpleNamespace(tunnels=tunnels, runtime=SimpleNamespace(clock=None), owned=lambda: owned_in_turn[0])
+    gateway = LostConnections(None, pools, dict, lambda tunnel: PUBLIC)
+    (request,) = resets.encode_requests([resets.public_ends(flow(POOL, BACKEND))])
+    gateway._on_request(PUBLIC, request)
+    for owned in owned_in_turn[1:]:
+        pools.owned = owned.copy
+        gateway.on_batch_end(None)
+    assert len(gateway._queues["bgplb-e0"]._waiting) == (0 if stops else 1)
 
 
 class Edge:
