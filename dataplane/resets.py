@@ -40,6 +40,9 @@ _REQUEST_BYTES = 468
 _OPEN_STATES = (wire.ESTABLISHED, 4, 5)
 """Also FIN_WAIT and CLOSE_WAIT, in which one side still waits for data."""
 
+type Filter = Callable[[Sequence[bytes]], list[bytes]]
+"""Selects among connections that are given by their ends."""
+
 
 def is_open(flow: Connection) -> bool:
     return flow.protocol == wire.TCP and flow.state in _OPEN_STATES
@@ -72,13 +75,17 @@ def _batches(connections: Sequence[bytes], size: int) -> Iterator[Sequence[bytes
     return (connections[first : first + size] for first in range(0, len(connections), size))
 
 
-def still_open(connections: Sequence[bytes]) -> list[bytes]:
-    """Leave out the connections that conntrack has seen end."""
+def still_open(connections: Sequence[bytes], still_listed: Filter) -> list[bytes]:
+    """Leave out the connections that have ended. `still_listed` judges those that conntrack does not know.
+
+    A prompt can break the handshake of a new connection that has the same ends.
+    """
     try:
-        flows = zip(connections, look_up(connections), strict=True)
+        flows = dict(zip(connections, look_up(connections), strict=True))
     except OSError:  # an edge that only routes needs no conntrack
-        return list(connections)
-    return [ends for ends, flow in flows if flow is None or is_open(flow)]
+        return still_listed(connections)
+    tracked = [ends for ends, flow in flows.items() if flow is not None and is_open(flow)]
+    return tracked + still_listed([ends for ends, flow in flows.items() if flow is None])
 
 
 @dataclass(order=True, slots=True)
@@ -94,8 +101,9 @@ class _Round:
 class ClientPrompts:
     """An edge's queue of clients to prompt."""
 
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
+    def __init__(self, clock: Clock, still_listed: Filter) -> None:
+        """See `still_open` for `still_listed`."""
+        self._clock, self._still_listed = clock, still_listed
         self._rounds: list[_Round] = []
         self._serials = count()
         self._waiting = 0
@@ -125,7 +133,7 @@ class ClientPrompts:
         """Send the earliest round, and return its size."""
         due = heapq.heappop(self._rounds)
         self._waiting -= len(due.connections)
-        connections = due.connections if due.is_first else still_open(due.connections)
+        connections = due.connections if due.is_first else still_open(due.connections, self._still_listed)
         (_, flags), *later = due.prompts
         for ends in connections:
             sender.send(reverse(ends), flags)

@@ -136,6 +136,14 @@ def key_attribute(key: bytes) -> bytes:
     return wire.attribute(Attr.ELEMENT_KEY, wire.attribute(Attr.DATA_VALUE, key))
 
 
+def has_element(sock: NetlinkSocket, table: str, name: str, key: bytes) -> bool:
+    """Return whether a set exists and has an element with that key."""
+    element = wire.attribute(Attr.LIST_ELEMENT, key_attribute(key))
+    with suppress_errno(errno.ENOENT):
+        return bool(ask(sock, Message.GET_ELEMENTS, table, {Attr.LIST_SET: string(name), Attr.LIST_ELEMENTS: element}))
+    return False
+
+
 def counters(sock: NetlinkSocket, table: str) -> dict[str, int]:
     """Return the packets of a table's named counters."""
     return {

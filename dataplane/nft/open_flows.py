@@ -5,7 +5,7 @@ pool's SYN-ACK and its pushed data renew an element, so a SYN flood leaves nothi
 """
 
 import socket
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from dataplane.conntrack import wire
 from dataplane.conntrack.wire import Connection
@@ -14,6 +14,7 @@ from dataplane.nft import netlink
 from dataplane.nft.netlink import Attr
 from dataplane.nft.owned import OwnedTable
 from dataplane.nft.tunnel_match import tunnel_match
+from dataplane.segments import IPV4_ENDS
 from fsm.numbers import NftTable, Priority
 
 TABLE = f"inet {NftTable.FLOWS}"
@@ -74,6 +75,20 @@ class OpenFlows:
         with netlink.connect(self._namespace) as sock:
             messages = [message for name in _SETS for message in netlink.element_lists(sock, TABLE, name)]
         return (_flow(each) for message in messages for _, each in attributes(netlink.elements_in(message), 0))
+
+    def still_listed(self, connections: Sequence[bytes]) -> list[bytes]:
+        """Return those of a few connections, given by the ends of their requests, that the table lists."""
+        with netlink.connect(self._namespace) as sock:
+            return [ends for ends in connections if netlink.has_element(sock, TABLE, _set_for(ends), _key(ends))]
+
+
+def _set_for(ends: bytes) -> str:
+    return "open4" if len(ends) == IPV4_ENDS else "open6"
+
+
+def _key(ends: bytes) -> bytes:
+    addresses, ports = ends[:-4], (ends[-4:-2], ends[-2:])
+    return addresses + b"".join(port.ljust(4, b"\0") for port in ports)
 
 
 def _flow(element: bytes) -> Connection:

@@ -55,7 +55,7 @@ class LostFlows(Controller):
         self._script = open_flows.script(interface_prefix, DeviceGroup.TUNNELS)
         self._has_table = False
         self._losses: list[Sequence[Loss]] = []
-        self._prompts = resets.ClientPrompts(self._clock)
+        self._prompts = resets.ClientPrompts(self._clock, self._still_listed)
         self._untold: dict[tuple[str, str], _Untold] = {}
         """By gateway and pool."""
         self._lost, self._queued, self._recorded = asyncio.Event(), asyncio.Event(), asyncio.Event()
@@ -69,6 +69,9 @@ class LostFlows(Controller):
         self._losses.append(losses)
         self._lost.set()
         self.on_lost(losses)
+
+    def _still_listed(self, connections: Sequence[bytes]) -> list[bytes]:
+        return self._table.still_listed(connections) if self._has_table else list(connections)
 
     async def after_apply(self) -> None:
         is_needed = bool(self._pools.state.fence.pools) and not self._is_tracking()

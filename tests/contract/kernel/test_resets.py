@@ -132,7 +132,7 @@ class Site(ExitStack):
         return list(filter(resets.is_open, query.entries(wire.CONFIRMED, wire.CONFIRMED, self.edge)))
 
     async def prompt(self, flows=None, prompts=1):
-        queue = resets.ClientPrompts(CLOCK)
+        queue = resets.ClientPrompts(CLOCK, list)
         queue.add(list(map(resets.public_ends, self.flows() if flows is None else flows)), prompts=prompts)
         with in_namespace(self.edge):
             await queue.send()
@@ -181,7 +181,7 @@ async def test_one_prompt_resets_a_silent_client_and_the_former_owner_resets_its
     await site.prompt()
     assert all(is_reset(client) for client, _ in pairs)
     with in_namespace(site.edge):
-        assert not resets.still_open([resets.public_ends(flow) for flow in flows[: resets.BATCH]])
+        assert not resets.still_open([resets.public_ends(flow) for flow in flows[: resets.BATCH]], list)
     assert not is_reset(pairs[0][1], 0)
     assert await site.tell_former_owner(flows) == len(pairs)
     assert all(is_reset(server) for _, server in pairs)
@@ -265,8 +265,12 @@ async def test_an_edge_without_conntrack_lists_its_open_connections(site, is_tra
     assert [int.from_bytes(flow.source_port) for flow in table.read()] == [client.getsockname()[1]]
     assert not site.flows()
     site.fail_over()
-    await site.prompt(table.read())
+    flows = list(table.read())
+    await site.prompt(flows)
     assert is_reset(client) if is_translated else works(client, server)
+    ends = [resets.public_ends(flow) for flow in flows]
+    with in_namespace(site.edge):
+        assert resets.still_open(ends, table.still_listed) == ([] if is_translated else ends)
 
 
 async def test_the_new_owner_resets_a_client_whose_pod_is_dead(site):

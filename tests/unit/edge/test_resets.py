@@ -96,7 +96,7 @@ class Edge:
             moves=SimpleNamespace(entry_for=lambda _: SimpleNamespace(forwarding=SimpleNamespace(installed=True))),
         )
         monkeypatch.setattr(query, "entries", lambda *_: flows)
-        monkeypatch.setattr(resets, "still_open", list)
+        monkeypatch.setattr(resets, "look_up", lambda connections: [None] * len(connections))
         monkeypatch.setattr(resets.SegmentSender, "send", lambda _, x, __: self.prompted.append((self.now_s, x)))
         monkeypatch.setattr(edge_resets, "probe_source", lambda _: "")
         monkeypatch.setattr(
@@ -163,7 +163,7 @@ async def test_a_gateway_is_told_when_it_returns_unless_it_has_the_pool_again(mo
 async def test_prompts_are_bounded_in_rate_and_number(monkeypatch):
     monkeypatch.setattr(resets, "MAX_WAITING", 900)
     edge = Edge(monkeypatch, [])
-    queue = resets.ClientPrompts(SimpleNamespace(now=lambda: edge.now_s, sleep=edge.sleep))
+    queue = resets.ClientPrompts(SimpleNamespace(now=lambda: edge.now_s, sleep=edge.sleep), list)
     for first in range(0, 1200, 30):
         queue.add([resets.public_ends(flow(PUBLIC, POOL, port=first + n)) for n in range(30)], prompts=1)
     await queue.send()
