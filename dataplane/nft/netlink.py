@@ -138,10 +138,11 @@ def key_attribute(key: bytes) -> bytes:
 
 def has_element(sock: NetlinkSocket, table: str, name: str, key: bytes) -> bool:
     """Return whether a set exists and has an element with that key."""
-    element = wire.attribute(Attr.LIST_ELEMENT, key_attribute(key))
+    fields = {Attr.LIST_SET: string(name), Attr.LIST_ELEMENTS: wire.attribute(Attr.LIST_ELEMENT, key_attribute(key))}
+    replies: list[bytes] = []
     with suppress_errno(errno.ENOENT):
-        return bool(ask(sock, Message.GET_ELEMENTS, table, {Attr.LIST_SET: string(name), Attr.LIST_ELEMENTS: element}))
-    return False
+        replies = ask(sock, Message.GET_ELEMENTS, table, fields)
+    return bool(replies)
 
 
 def counters(sock: NetlinkSocket, table: str) -> dict[str, int]:
