@@ -1,13 +1,9 @@
 """Looks up single elements in a firewall's named sets, which can be too large to list."""
 
-import errno
-
 from dataplane.errors import KernelRefused
 from dataplane.netlink.transport import NETLINK_NETFILTER, NetlinkSocket
-from dataplane.netlink.wire import attribute
 from dataplane.nft import netlink
 from dataplane.nft.listing import Chain
-from dataplane.nft.netlink import Attr, Message
 
 
 class SetMembers:
@@ -35,10 +31,7 @@ class SetMembers:
         self._socket.close()
 
     def ask(self, family: str, table: str, name: str, key: bytes) -> bool | None:
-        element = attribute(Attr.LIST_ELEMENT, netlink.key_attribute(key))
-        fields = {Attr.LIST_SET: netlink.string(name), Attr.LIST_ELEMENTS: element}
         try:
-            netlink.ask(self._socket, Message.GET_ELEMENTS, f"{family} {table}", fields)
-        except KernelRefused as error:
-            return False if error.errno == errno.ENOENT else None
-        return True
+            return netlink.has_element(self._socket, f"{family} {table}", name, key)
+        except KernelRefused:
+            return None
