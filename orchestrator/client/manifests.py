@@ -33,7 +33,7 @@ from orchestrator.config.cli import CliConfig
 from orchestrator.config.problems import cap_problems
 from orchestrator.config.yaml_text import escaped
 from orchestrator.manifests.loader import Intent
-from orchestrator.manifests.port_marks import INHERITING, OPEN
+from orchestrator.manifests.manifests import INHERITING, OPEN
 from orchestrator.manifests.session_addresses import conflicts
 from orchestrator.manifests.skipped import RETAINED_MESSAGE
 from orchestrator.store.cache import ManifestSpec

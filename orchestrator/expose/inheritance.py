@@ -21,8 +21,8 @@ from orchestrator.expose.folder import Folder
 from orchestrator.expose.site import Site
 from orchestrator.manifests.exposures import ANYONE
 from orchestrator.manifests.list_files import prefixes
-from orchestrator.manifests.manifests import EIPPool
-from orchestrator.manifests.port_marks import INHERITING, OPEN, with_mark
+from orchestrator.manifests.manifests import INHERITING, OPEN, EIPPool
+from orchestrator.manifests.port_marks import with_mark
 
 _NO_OPTIONS = ClientOptions()
 

@@ -15,13 +15,14 @@ from orchestrator.manifests.fields import Manifest, Name, matching
 from orchestrator.manifests.forwarding import ForwardSpec, PortMappingSpec
 from orchestrator.manifests.groups import EdgeGatewayManifestSpec
 from orchestrator.manifests.pools import EIPPoolSpec
-from orchestrator.manifests.port_marks import INHERITING, OPEN, marked
 
 GROUP, VERSION = "networking.example.net", "v1alpha1"
 API_VERSION = f"{GROUP}/{VERSION}"
 DEFAULT_NAMESPACE = "default"
 ApiVersion = Annotated[str, matching(rf"^[a-z0-9]([-a-z0-9.]*[a-z0-9])?/{VERSION}$", API_VERSION, 253)]
 """Any group, since a cluster may have ours under a domain of its own."""
+OPEN, INHERITING = "bgplb/open-ports", "bgplb/inheriting-ports"
+"""Annotations of an EIPPool. Each lists ports such as `443/tcp`, separated by commas."""
 
 
 class Metadata(Manifest):
@@ -69,9 +70,14 @@ class EIPPool(Manifest):
         forwards = self.spec.forwards
         return self.with_spec(forwards=(*forwards[:index], forward, *forwards[index + 1 :]))
 
+    def marked(self, mark: str) -> set[str]:
+        """Return the ports that the annotation `OPEN` or `INHERITING` lists."""
+        return set((self.metadata.annotations.get(mark) or "").replace(",", " ").split())
+
     def record(self) -> PoolSpec:
         spec, allocation = self.spec, self.spec.service_allocation
-        mappings, annotations = tuple(each.record() for each in spec.port_mappings), self.metadata.annotations
+        mappings = tuple(each.record() for each in spec.port_mappings)
+        open_ports, inheriting_ports = self.marked(OPEN), self.marked(INHERITING)
         return PoolSpec(
             name=self.metadata.name,
             aggregate=spec.aggregate or "",
@@ -95,8 +101,8 @@ class EIPPool(Manifest):
             per_edge=spec.failover == "PerEdge",
             health_check=spec.health_check.record() if spec.health_check else None,
             port_mappings=mappings,
-            open_ports=marked(annotations, OPEN, mappings),
-            inheriting_ports=marked(annotations, INHERITING, mappings),
+            open_ports=tuple(each.label for each in mappings if each.label in open_ports),
+            inheriting_ports=tuple(each.label for each in mappings if each.label in inheriting_ports),
             shared_ports=tuple(each.record() for each in spec.shared_ports),
             forwards=tuple(each.record() for each in spec.forwards),
             hiding_ports=tuple(each.record().label for each in spec.forwards if each.hides_by_choice),

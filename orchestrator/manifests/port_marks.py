@@ -1,18 +1,10 @@
 """The annotations of an EIPPool that say how its ports came about: their allow-lists, and the file that has them."""
 
-from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from dataplane import nesting
-from fsm.records.forwarding import PortMapping
+from orchestrator.manifests.manifests import INHERITING, OPEN, EIPPool
 
-if TYPE_CHECKING:
-    from orchestrator.manifests.manifests import EIPPool
-
-OPEN, INHERITING = "bgplb/open-ports", "bgplb/inheriting-ports"
-"""Each lists ports such as `443/tcp`, separated by commas."""
 APPLIED = "bgplb/applied"
 """A JSON object with an `Applied` for each port and outbound source that `bgplb apply` owns."""
 
@@ -27,17 +19,11 @@ class Applied(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
     """The name of the file's folder, if the owner is only the file's name. It tells two files of that name apart."""
 
 
-def marked(annotations: Mapping[str, str | None], mark: str, mappings: Iterable[PortMapping]) -> tuple[str, ...]:
-    """Return the labels of the `mappings` that have this mark."""
-    listed = _listed(annotations, mark)
-    return tuple(each.label for each in mappings if each.label in listed)
-
-
 def with_mark(pool: EIPPool, index: int, mark: str | None) -> EIPPool:
     """Return a copy of a manifest in which port mapping `index` has only this mark, if any."""
     label = pool.spec.port_mappings[index].record().label
     for name in (OPEN, INHERITING):
-        labels = _listed(pool.metadata.annotations, name) - {label} | ({label} if name == mark else set())
+        labels = pool.marked(name) - {label} | ({label} if name == mark else set())
         pool = _annotated(pool, name, ",".join(sorted(labels)))
     return pool
 
@@ -62,7 +48,3 @@ def _annotated(pool: EIPPool, name: str, text: str) -> EIPPool:
         return pool
     annotations = annotations | {name: text} if text else {key: x for key, x in annotations.items() if key != name}
     return pool.edited(metadata=pool.metadata.edited(annotations=annotations or None))
-
-
-def _listed(annotations: Mapping[str, str | None], mark: str) -> set[str]:
-    return set((annotations.get(mark) or "").replace(",", " ").split())
