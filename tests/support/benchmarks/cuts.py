@@ -141,7 +141,8 @@ def main() -> int:
     if options.baseline:
         with tempfile.TemporaryDirectory() as scratch:
             sites[Case(BASELINE, BASELINE_RTT_MS, "busy")] = released_packages(BASELINE, Path(scratch))
-    with multiprocessing.Manager() as manager, ProcessPoolExecutor(len(sites)) as pool:  # hosts are named by process
+    # Hosts are named by process. A worker that waited for a second task would outlive a SIGTERM.
+    with multiprocessing.Manager() as manager, ProcessPoolExecutor(len(sites), max_tasks_per_child=1) as pool:
         shared = options.cuts, options.pause, manager.Barrier(len(sites)), manager.Lock()
         runs = {case: pool.submit(measure, packages, case, *shared) for case, packages in sites.items()}
         results = {case: run.result() for case, run in runs.items()}

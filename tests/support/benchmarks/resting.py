@@ -152,7 +152,8 @@ def main() -> int:
     if options.baseline:
         with tempfile.TemporaryDirectory() as scratch:
             folders.append(released_packages(options.baseline, Path(scratch)))
-    with multiprocessing.Manager() as manager, ProcessPoolExecutor(len(folders)) as pool:  # hosts are named by process
+    # Hosts are named by process. A worker that waited for a second task would outlive a SIGTERM.
+    with multiprocessing.Manager() as manager, ProcessPoolExecutor(len(folders), max_tasks_per_child=1) as pool:
         barrier = manager.Barrier(len(folders))
         runs = [
             pool.submit(measure, each, options.servers, options.seconds, options.scanned, barrier) for each in folders

@@ -102,7 +102,8 @@ def main() -> int:
     options = parser.parse_args()
     LOGS.mkdir(parents=True, exist_ok=True)
     folder = built.packages()[0].parent
-    with ProcessPoolExecutor(len(options.cases)) as pool:  # hosts are named by process
+    # Hosts are named by process. A worker that waited for a second task would outlive a SIGTERM.
+    with ProcessPoolExecutor(len(options.cases), max_tasks_per_child=1) as pool:
         runs = {case: pool.submit(measure, folder, case, options.seconds) for case in options.cases}
         results = {case: run.result() for case, run in runs.items()}
     for case, each in results.items():
